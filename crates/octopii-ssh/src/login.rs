@@ -26,7 +26,8 @@ use self::bootstrap::{LaunchMethod, ScriptStep, ScriptStreams};
 use self::installer::{InstallError, Installer};
 use self::queue::LoginQueues;
 use self::silence::{
-    LoginTimeout, NAME_SILENT_HOST, StepLimit, UNSEEN_QUESTION, is_user_timeout, until_unattended,
+    LoginTimeout, NAME_SILENT_HOST, StepLimit, UNSEEN_QUESTION, is_user_timeout, sleep_awake,
+    until_unattended,
 };
 use super::error::{Error, ErrorKind};
 use super::event::{Event, EventCallback, PromptGuard};
@@ -267,9 +268,11 @@ impl LoginManager {
             LoginTimeout::Exactly(_) => silence,
             _ => silence.plus(reading + binding),
         };
-        let is_timeout = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
-        let answer = channel.receive(limit.time).await;
-        answer.map_err(|error| if is_timeout(&error) { limit.error() } else { error })
+        loop {
+            if let Some(answer) = limit.run(channel.receive_answer()).await? {
+                return Ok(answer);
+            }
+        }
     }
 
     /// Waits for the end of the cancelled logins. The caller has dropped all others.
@@ -409,7 +412,7 @@ impl LoginManager {
     ) -> io::Error {
         let limit = self.timeout.limit(LOGIN_TIMEOUT);
         let LoginTimeout::AtMost(_) = self.timeout else {
-            sleep(limit.time).await;
+            sleep_awake(limit.time).await;
             return limit.error();
         };
 
@@ -419,7 +422,7 @@ impl LoginManager {
         tokio::select! {
             biased;
             () = until_unattended(process, silence.time, UNSEEN_QUESTION) => silence.error(),
-            () = sleep(total.time) => total.error(),
+            () = sleep_awake(total.time) => total.error(),
         }
     }
 

@@ -9,10 +9,10 @@ use std::time::Duration;
 use octopii::network::Executor;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Mutex, Notify};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 
 use super::bootstrap::{ScriptStep, ScriptStreams};
-use super::silence::{LoginTimeout, NAME_SILENT_HOST, StepLimit};
+use super::silence::{LoginTimeout, NAME_SILENT_HOST, StepLimit, sleep_awake};
 use crate::event::{Event, EventCallback};
 use crate::protocol::channel::unexpected;
 use crate::upload::c_library::CLibrary;
@@ -24,6 +24,9 @@ const MAX_UPLOADS: usize = 5;
 /// Size of the pieces of an upload, and time limit for each of them.
 const PIECE: usize = 64 << 10;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// ssh takes an upload in bursts of about 100 kB. This is the time for one at 100 kbit/s.
+const BURST_TIME: Duration = Duration::from_secs(8);
 
 /// Time limit for the check of an upload.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(300);
@@ -218,7 +221,7 @@ impl HostScript<'_> {
     async fn next_step(&mut self, extra_time: Duration) -> Result<ScriptStep, InstallError> {
         let limit = self.pace.timeout.limit(CHECK_TIMEOUT).plus(extra_time);
         let step = limit.run(self.streams.next());
-        self.notice.during(step, sleep(extra_time + NAME_SILENT_HOST)).await
+        self.notice.during(step, sleep_awake(extra_time + NAME_SILENT_HOST)).await
     }
 
     async fn write(&mut self, piece: &[u8]) -> Result<(), InstallError> {
@@ -247,12 +250,17 @@ impl SilenceNotice<'_> {
 impl UploadPace {
     /// Waits until no upload has moved for this `time`.
     async fn until_standstill(&self, time: Duration) {
-        while timeout(time, self.has_moved.notified()).await.is_ok() {}
+        loop {
+            tokio::select! {
+                () = self.has_moved.notified() => {}
+                () = sleep_awake(time) => return,
+            }
+        }
     }
 
     /// Waits for one `write`. The user's limit counts only while no upload moves.
     async fn run(&self, write: impl Future<Output = io::Result<()>>) -> io::Result<()> {
-        let silence = self.timeout.limit(WRITE_TIMEOUT);
+        let silence = self.timeout.limit(WRITE_TIMEOUT).plus(BURST_TIME);
         let total = StepLimit::fixed(silence.time.max(WRITE_TIMEOUT));
         tokio::select! {
             biased;
@@ -280,6 +288,8 @@ impl Drop for UploadGuard<'_> {
 mod tests {
     use std::future::pending;
 
+    use tokio::time::sleep;
+
     use super::*;
     use crate::login::silence::is_user_timeout;
 
@@ -298,9 +308,9 @@ mod tests {
         };
 
         let begun = Instant::now();
-        let ((), crowded, stuck) = tokio::join!(steady, pace.run(write(15)), pace.run(pending()));
+        let ((), crowded, stuck) = tokio::join!(steady, pace.run(write(19)), pace.run(pending()));
         crowded.unwrap();
         assert!(is_user_timeout(&stuck.unwrap_err()));
-        assert_eq!(begun.elapsed().as_secs(), 25);
+        assert_eq!(begun.elapsed().as_secs(), 33);
     }
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::machine::login::{LoginProcess, Question};
 
@@ -17,8 +17,8 @@ pub(crate) const UNSEEN_QUESTION: Duration = Duration::from_secs(60);
 /// Time after which the user learns which host is silent.
 pub(crate) const NAME_SILENT_HOST: Duration = Duration::from_secs(10);
 
-/// Interval of the checks for an open question.
-const QUESTION_CHECK: Duration = Duration::from_millis(500);
+/// Interval at which the time of a limit is counted, and a question is looked for.
+const TICK: Duration = Duration::from_millis(250);
 
 /// The user's limit for the silence of a host.
 #[derive(Debug, Clone, Copy, Default)]
@@ -85,7 +85,11 @@ impl StepLimit {
     }
 
     pub(crate) async fn run<T>(self, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-        timeout(self.time, step).await.unwrap_or_else(|_| Err(self.error()))
+        tokio::select! {
+            biased;
+            result = step => result,
+            () = sleep_awake(self.time) => Err(self.error()),
+        }
     }
 }
 
@@ -101,16 +105,32 @@ pub(crate) async fn until_unattended(
     time: Duration,
     allowance: Duration,
 ) {
-    let mut since = Instant::now();
+    let mut silence = Duration::ZERO;
     loop {
-        sleep(QUESTION_CHECK).await;
+        silence += tick().await;
         match process.question() {
-            Question::Open => since = Instant::now(),
-            Question::Possible if since.elapsed() < allowance => {}
-            Question::Possible | Question::None if since.elapsed() >= time => return,
+            Question::Open => silence = Duration::ZERO,
+            Question::Possible if silence < allowance => {}
+            Question::Possible | Question::None if silence >= time => return,
             Question::Possible | Question::None => {}
         }
     }
+}
+
+/// Sleeps until this process has been awake for this `time`. Ctrl-Z suspends ssh too, so the host
+/// cannot answer meanwhile.
+pub(crate) async fn sleep_awake(time: Duration) {
+    let mut slept = Duration::ZERO;
+    while slept < time {
+        slept += tick().await;
+    }
+}
+
+/// Sleeps for a moment, and returns its length without a suspension.
+async fn tick() -> Duration {
+    let begun = Instant::now();
+    sleep(TICK).await;
+    begun.elapsed().min(2 * TICK)
 }
 
 #[cfg(test)]
@@ -131,6 +151,17 @@ mod tests {
         fn end(self: Box<Self>) -> BoxFuture<'static, LoginExit> {
             unreachable!()
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn suspension_of_the_command_is_no_silence_of_the_host() {
+        let answering = async {
+            sleep(Duration::from_secs(1)).await;
+            tokio::time::advance(Duration::from_secs(600)).await;
+            sleep(Duration::from_secs(1)).await;
+            Ok(())
+        };
+        StepLimit::fixed(Duration::from_secs(5)).run(answering).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]

@@ -114,7 +114,10 @@ impl LoginProgram for SshCommand {
                 // the agent. An existing one is still used.
                 command.arg("-oControlMaster=no");
             }
+            // That limit would also run while the user answers a question of the jump host.
+            let may_ask_for_proxy = may_ask && !settings.is_direct && questions::can_reach_person();
             if let Some(limit) = self.options.connect_timeout
+                && !may_ask_for_proxy
                 && settings.connect_timeout.is_none()
             {
                 let seconds = limit.as_secs_f64().ceil().min(MAX_CONNECT_SECONDS);

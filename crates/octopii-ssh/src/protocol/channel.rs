@@ -74,7 +74,18 @@ impl SshChannel {
         self.writer.write_all(&encoded).await
     }
 
-    /// Receives a message before the first datagram.
+    /// Receives the answer to a request, or `None` if the host asks for patience. The caller limits
+    /// the time.
+    pub(crate) async fn receive_answer(&mut self) -> io::Result<Option<Message>> {
+        match self.frames.next(Duration::MAX).await? {
+            Some((FrameKind::Message, body)) => Ok(Some(serde_json::from_slice(&body)?)),
+            Some((FrameKind::Padding, _)) => Ok(None),
+            Some(_) => Err(unexpected()),
+            None => Err(io::ErrorKind::UnexpectedEof.into()),
+        }
+    }
+
+    /// Receives a request, before the first datagram.
     pub(crate) async fn receive(&mut self, limit: Duration) -> io::Result<Message> {
         let mut job = Vec::new();
         let body = loop {

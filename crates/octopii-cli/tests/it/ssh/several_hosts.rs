@@ -132,7 +132,7 @@ fn connect_timeout_of_the_user_wins() {
         r#"[ "$1" = -G ] && exec cat settings; echo "$@" >words; exit 255"#,
     );
     for (setting, is_replaced) in [("none", true), ("90", false)] {
-        scene.put("settings", format!("connecttimeout {setting}\n"));
+        scene.put("settings", format!("hostname web1\nconnecttimeout {setting}\n"));
         let line = ["send", "--timeout", "7", "notes", "web1:"];
         scene.command_through("bin/ssh", &line).output().unwrap();
         assert_eq!(scene.text("words").contains("-oConnectTimeout=7 "), is_replaced);
