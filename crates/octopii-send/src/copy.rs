@@ -19,9 +19,9 @@ use futures_util::{FutureExt, StreamExt};
 use octopii::TransferError;
 use octopii::internal::{WORTH_A_CHAIN, WORTH_A_CHUNK};
 use octopii::network::ConnectError;
-use octopii_ssh::internal::{STOPPED_AT_START, Session, StopSignal};
+use octopii_ssh::internal::{STOPPED_AT_START, StopSignal};
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::time::sleep_until;
+use tokio::time::{Instant, sleep_until};
 
 use self::bundle::SmallFileBundler;
 use self::ledger::OutcomeLedger;
@@ -55,7 +55,7 @@ struct SendScheduler<'a> {
     job: SendJob<'a>,
     destinations: Vec<Destination>,
     grouper: DestinationGrouper<GroupMember>,
-    locks: OwnLocks<'a>,
+    locks: OwnLocks,
     /// Holds at most one group for each destination.
     due: mpsc::UnboundedSender<TransferGroup>,
     ledger: RefCell<OutcomeLedger<'a>>,
@@ -80,7 +80,7 @@ pub(crate) async fn run(
         job,
         destinations,
         grouper: DestinationGrouper::new(all),
-        locks: OwnLocks::new(to.session().map_or(&[], Session::hosts)),
+        locks: OwnLocks::default(),
         due,
         ledger: RefCell::new(OutcomeLedger::new(job, labels, resumption)),
         uncounted: RefCell::default(),
@@ -189,30 +189,32 @@ impl SendScheduler<'_> {
         }
     }
 
-    /// Sends one item. Repeats a directory as long as the job itself may have locked it.
+    /// Sends one item. Repeats a directory as long as its lock can end by itself.
     async fn send_item(&self, at: usize, item: usize, peer: (String, SocketAddr)) {
         let logins = self.destinations[at].logins();
         let has_limit = self.job.plan.items[item].options.max_delete().is_some();
-        let mut is_first_attempt = true;
+        let mut first_refusal = None;
         loop {
+            let is_first_attempt = first_refusal.is_none();
             let is_shared = is_first_attempt && self.is_shared(item);
             let mark = self.locks.begin(item);
             let refusal = self.attempt(at, item, peer.clone(), is_shared).await;
             self.locks.end(mark, refusal.is_some());
             let Some(refusal) = refusal else { return };
 
+            let since = *first_refusal.get_or_insert_with(Instant::now);
+            let orphans_end = since + self.destinations[at].orphan_wait(self.job.plan.options);
             // A new transfer would not know what the lost login has removed.
             let forgets_removals = has_limit && self.destinations[at].logins() != logins;
-            if forgets_removals || !self.locks.may_have_locked(mark) {
+            if forgets_removals || !self.locks.may_end(mark, orphans_end) {
                 return self.record(at, item, refusal);
             }
             if is_first_attempt {
                 self.job.emit(Event::Locked { item: &self.job.plan.items[item], peer: &peer.0 });
             }
-            if !self.locks.wait(mark).await {
+            if !self.locks.wait(mark, orphans_end).await {
                 return self.record(at, item, refusal);
             }
-            is_first_attempt = false;
         }
     }
 

@@ -3,10 +3,15 @@
 pub(crate) mod groups;
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use octopii::network::ConnectError;
+use octopii::transfer::TransferPlan;
 use octopii::{Address, OctopiiNode};
-use octopii_ssh::internal::{RemoteHost, Session};
+use octopii_ssh::internal::{RemoteHost, SILENCE, Session};
+
+/// Time in which the remote side of a lost login gives up, and exits.
+const ORPHAN_LIFETIME: Duration = SILENCE.saturating_add(Duration::from_secs(5));
 
 /// Where a job sends to.
 #[derive(Clone, Copy)]
@@ -62,6 +67,14 @@ impl Destination {
             Self::Host(host) => host.logins(),
             Self::Peer(..) => 0,
         }
+    }
+
+    /// Returns how long a transfer with these `options` waits for the process of a lost login.
+    pub(crate) fn orphan_wait(&self, options: &TransferPlan) -> Duration {
+        if matches!(self, Self::Peer(..)) || options.retries() == 0 {
+            return Duration::ZERO;
+        }
+        options.timeout().map_or(ORPHAN_LIFETIME, |limit| limit.min(ORPHAN_LIFETIME))
     }
 
     /// Returns the address. That of a host name can change between two items.

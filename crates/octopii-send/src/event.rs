@@ -72,7 +72,7 @@ pub enum Event<'a> {
     /// An item has its outcome at one of the `peers` destinations that were reached. Outcomes
     /// follow the order of the command, unless one is late by more than a second.
     Outcome { item: &'a SendItem, peer: &'a str, peers: usize, outcome: &'a PeerOutcome },
-    /// A directory is locked at a peer. The job itself may have the lock, so the peer waits.
+    /// A directory is locked at a peer. The lock may end soon, so the peer waits.
     Locked { item: &'a SendItem, peer: &'a str },
     /// Only `good` of `all` peers have a file, but they are its `quorum`.
     Quorum { good: usize, all: usize, quorum: usize },

@@ -1,26 +1,25 @@
-//! Waits for a directory that the job itself may have locked, as when two hosts share their home.
+//! Waits for a directory whose lock is going to end.
 //!
-//! A refusal does not say who has the lock. The job can have it only through another transfer of
-//! the same item, or through the remote side of a lost login. Without those, the lock is that of
-//! another command, and the refusal stands.
+//! A refusal does not say who has the lock. It can be another transfer of the same item, as when two
+//! hosts share their home. It can also be the process of a lost login, of this command or an earlier
+//! one, which soon gives up. Any other lock is that of a running command, and the refusal stands.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use octopii::TransferError;
 use octopii::transfer::FailureCode;
-use octopii_ssh::internal::RemoteHost;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::outcome::PeerAnswer;
 
-/// Pause between the attempts while a lost remote side may run.
-const LOST_SIDE_PAUSE: Duration = Duration::from_secs(1);
+/// Pause between the attempts while the process of a lost login may run.
+const ORPHAN_PAUSE: Duration = Duration::from_secs(1);
 
 /// The transfers of the job that can hold a lock.
-pub(super) struct OwnLocks<'a> {
-    hosts: &'a [RemoteHost],
+#[derive(Default)]
+pub(super) struct OwnLocks {
     by_item: watch::Sender<BTreeMap<usize, TransferCounts>>,
 }
 
@@ -39,11 +38,7 @@ pub(super) struct LockMark {
     ended: u64,
 }
 
-impl<'a> OwnLocks<'a> {
-    pub(super) fn new(hosts: &'a [RemoteHost]) -> Self {
-        Self { hosts, by_item: watch::Sender::default() }
-    }
-
+impl OwnLocks {
     /// Notes that a destination begins an attempt. [`end`](Self::end) must follow.
     pub(super) fn begin(&self, item: usize) -> LockMark {
         self.by_item.send_modify(|all| all.entry(item).or_default().running += 1);
@@ -58,32 +53,29 @@ impl<'a> OwnLocks<'a> {
         });
     }
 
-    /// Returns whether the job can have had the lock that an attempt has met.
-    pub(super) fn may_have_locked(&self, mark: LockMark) -> bool {
+    /// Returns whether the lock that an attempt has met can end. The process of a lost login can
+    /// have it until `orphans_end`.
+    pub(super) fn may_end(&self, mark: LockMark, orphans_end: Instant) -> bool {
         let counts = self.by_item.borrow()[&mark.item];
-        counts.running > 0 || counts.ended > mark.ended || self.has_lost_side()
+        counts.running > 0 || counts.ended > mark.ended || Instant::now() < orphans_end
     }
 
     /// Waits until another attempt can succeed. Returns false if the lock is another command's.
-    pub(super) async fn wait(&self, mark: LockMark) -> bool {
+    pub(super) async fn wait(&self, mark: LockMark, orphans_end: Instant) -> bool {
         let mut changes = self.by_item.subscribe();
         loop {
             let counts = changes.borrow_and_update()[&mark.item];
             if counts.ended > mark.ended {
                 return true;
             }
-            if self.has_lost_side() {
-                sleep(LOST_SIDE_PAUSE).await;
+            if Instant::now() < orphans_end {
+                sleep(ORPHAN_PAUSE).await;
                 return true;
             }
             if counts.running == 0 || changes.changed().await.is_err() {
                 return false;
             }
         }
-    }
-
-    fn has_lost_side(&self) -> bool {
-        self.hosts.iter().any(RemoteHost::may_run_lost_side)
     }
 }
 

@@ -258,10 +258,7 @@ impl HostSupervisor {
         if let Some(error) = &error
             && self.addr().is_some()
         {
-            self.state.send_modify(|state| {
-                state.loss = Some(Error::lost(error));
-                state.lost_side_ends = Some(Instant::now() + request.silence() + LOST_DELAY);
-            });
+            self.state.send_modify(|state| state.loss = Some(Error::lost(error)));
         }
 
         let exit = OptionFuture::from(process.map(LoginProcess::end)).await;

@@ -7,7 +7,6 @@ use futures_util::future::BoxFuture;
 use octopii::internal::Reconnect;
 use octopii::network::ConnectError;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use crate::error::Error;
 use crate::paths::address::HostPath;
@@ -29,8 +28,6 @@ pub(crate) struct HostState {
     pub(crate) reached: Option<ReachedHost>,
     /// Why the host has no ssh connection now.
     pub(crate) loss: Option<Error>,
-    /// When the latest lost remote side ends by itself, if no later one can stop it.
-    pub(crate) lost_side_ends: Option<Instant>,
     /// Whether the host has not answered for a few seconds, although it is not lost yet.
     pub(crate) is_silent: bool,
     /// Number of remote sides that the node has reached.
@@ -90,12 +87,6 @@ impl RemoteHost {
     /// Returns the number of remote sides that the node has reached.
     pub fn logins(&self) -> u64 {
         self.state.borrow().logins
-    }
-
-    /// Returns whether the remote side of a lost login may still run. A new login stops it, except
-    /// on another machine behind the same name, or with an older Octopii.
-    pub fn may_run_lost_side(&self) -> bool {
-        self.state.borrow().lost_side_ends.is_some_and(|end| Instant::now() < end)
     }
 
     /// Makes one login if the host is lost, and returns whether it is connected. Concurrent calls

@@ -104,7 +104,7 @@ impl Observer for EventPrinter<'_> {
                 self.print_outcome(item, peer, peers, outcome);
             }
             Event::Locked { item, peer } => output.line(format_args!(
-                "{peer}  {} is locked: waiting for the other transfers of this command",
+                "{peer}  {} is locked by another transfer: waiting for it",
                 display_path(&item.path)
             )),
             Event::Quorum { good, all, quorum } => output.line(format_args!(
