@@ -306,10 +306,22 @@ impl Sender {
     #[compile_once]
     pub async fn upload(&self, hosts: &[SocketAddr]) -> Vec<Result<(u64, u64), Status>> {
         let deadline = self.deadline();
-        let mut failures = 0;
+        // The wait for the lock of a lost login can use up all retries. So the attempts that fail
+        // before an upload count apart, and afresh after each upload.
+        let mut failed_uploads = 0;
+        let mut failed_looks = 0;
         loop {
-            let results = Box::pin(self.attempt(hosts, deadline)).await;
-            failures += 1;
+            let found = join_all(hosts.iter().map(|host| within(deadline, self.look(*host)))).await;
+            let failures = if found.iter().all(Result::is_ok) {
+                failed_looks = 0;
+                &mut failed_uploads
+            } else {
+                &mut failed_looks
+            };
+            *failures += 1;
+            let failures = *failures;
+
+            let results = Box::pin(self.attempt(hosts, found, deadline)).await;
             let pause = RETRY.pause(failures);
             let has_time = deadline.is_none_or(|deadline| Instant::now() + pause < deadline);
             if !are_worth_a_retry(&results) || failures > self.upload.plan.retries() || !has_time {
@@ -327,10 +339,10 @@ impl Sender {
     async fn attempt(
         &self,
         hosts: &[SocketAddr],
+        found: Vec<Result<Found, Status>>,
         deadline: Option<Instant>,
     ) -> Vec<Result<(u64, u64), Status>> {
         let content = self.upload.content;
-        let found = join_all(hosts.iter().map(|host| within(deadline, self.look(*host)))).await;
         let version =
             found.iter().flatten().map(|it| it.highest).max().unwrap_or(0).saturating_add(1);
         let mut results: Vec<_> =
