@@ -77,7 +77,9 @@ struct DelegatedRun<'a, P> {
     served: Vec<String>,
     /// The most sources that any destination has got in any login.
     furthest: usize,
-    /// Whether the latest login has finished a source, or has raised that number.
+    /// The most results that any login has ended with.
+    most_finished: usize,
+    /// Whether the latest login has raised one of these numbers.
     has_advanced: bool,
 }
 
@@ -103,6 +105,7 @@ impl SendFromJob<'_> {
             finished: Vec::new(),
             served: Vec::new(),
             furthest: 0,
+            most_finished: 0,
             has_advanced: false,
         };
 
@@ -191,7 +194,9 @@ impl<P: SourcePlanner> DelegatedRun<'_, P> {
                         self.served = served;
                     }
                     self.finished.push(result);
-                    self.has_advanced = true;
+                    // A destination that keeps failing has the same results in each login.
+                    self.has_advanced |= self.finished.len() > self.most_finished;
+                    self.most_finished = self.most_finished.max(self.finished.len());
                 }
                 SourceHostReport::Bars(_) | SourceHostReport::Finished(_) => {
                     return Err(io::Error::other(

@@ -1,5 +1,7 @@
 //! Counts the outcomes of `octopii send`, by item and by destination.
 
+use std::collections::BTreeSet;
+
 use octopii::transfer::display_path;
 
 use super::outcome_queue::OutputPosition;
@@ -33,6 +35,10 @@ struct DestinationAccount {
     first_item: usize,
     next_item: usize,
     unreachable_in_a_row: usize,
+    /// The items that have failed there.
+    failed_items: BTreeSet<usize>,
+    /// Whether it lacks a concluded item that another destination has.
+    is_behind: bool,
 }
 
 impl<'a> OutcomeLedger<'a> {
@@ -49,6 +55,8 @@ impl<'a> OutcomeLedger<'a> {
                 first_item: earlier.len(),
                 next_item: earlier.len(),
                 unreachable_in_a_row: 0,
+                failed_items: BTreeSet::new(),
+                is_behind: false,
             }
         };
         let mut ledger = Self {
@@ -83,7 +91,11 @@ impl<'a> OutcomeLedger<'a> {
         let account = &mut self.accounts[destination];
         let mut own = ItemTally::default();
         own.add(&account.result.label, answer);
-        account.result.add(&own.result(&self.job.plan.items[item]));
+        let result = own.result(&self.job.plan.items[item]);
+        account.result.add(&result);
+        if result.failure.is_some() {
+            account.failed_items.insert(item);
+        }
         account.next_item = item + 1;
         if own.unreachable > 0 {
             account.unreachable_in_a_row += 1;
@@ -194,19 +206,40 @@ impl<'a> OutcomeLedger<'a> {
             }
 
             if tally.answers > 0 {
-                let served = self.present().map(|it| it.result.label.clone()).collect();
-                self.resumption.report_result(position, &result, served);
+                self.report_to_command(position, &result);
             }
             self.results.push(result);
         }
     }
 
+    /// Lets the next login to a source host continue after this item. A destination that lacks an
+    /// item of the others starts again then, because a result does not say who has failed.
+    fn report_to_command(&mut self, item: usize, result: &ItemResult) {
+        for account in &mut self.accounts {
+            account.is_behind |= result.is_partial && account.failed_items.contains(&item);
+        }
+        let served = self.present().filter(|account| !account.is_behind);
+        let served = served.map(|account| account.result.label.clone()).collect();
+        self.resumption.report_result(item, result, served);
+    }
+
     fn result(&self, item: usize) -> ItemResult {
         let tally = &self.tallies[item];
         let now = tally.result(&self.job.plan.items[item]);
-        match self.resumption.finished.get(item) {
-            Some(earlier) if tally.answers == 0 || now.failure.is_none() => earlier.clone(),
-            _ => now,
+        let Some(earlier) = self.resumption.finished.get(item) else { return now };
+        if tally.answers == 0 {
+            return earlier.clone();
+        }
+
+        // Only the destinations that were behind have answered now.
+        let is_elsewhere = earlier.failure.is_none() || earlier.is_partial;
+        let has_quorum = earlier.failure.is_none() && self.job.plan.options.quorum().is_some();
+        match (&now.failure, &earlier.failure) {
+            (None, None) => earlier.clone(),
+            (None, Some(_)) if earlier.is_partial => now,
+            (None, Some(_)) => ItemResult { is_partial: tally.has_receiver(), ..earlier.clone() },
+            (Some(_), _) if has_quorum => ItemResult { is_partial: true, ..earlier.clone() },
+            (Some(_), _) => ItemResult { is_partial: now.is_partial || is_elsewhere, ..now },
         }
     }
 }

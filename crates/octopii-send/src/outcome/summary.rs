@@ -96,11 +96,15 @@ impl ItemResult {
 }
 
 impl DestinationResult {
-    /// Begins with the `earlier` items that have reached all destinations.
+    /// Begins with the `earlier` items, for a destination that has each one which any other has.
     pub(crate) fn after(label: String, earlier: &[ItemResult]) -> Self {
         let mut result = Self { label, ..Self::default() };
-        for item in earlier.iter().filter(|item| item.failure.is_none()) {
-            result.add(item);
+        for item in earlier {
+            if item.is_partial {
+                result.good += 1;
+            } else {
+                result.add(item);
+            }
         }
         result
     }

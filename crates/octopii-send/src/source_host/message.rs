@@ -34,7 +34,7 @@ pub struct SendRequest {
     pub sources: Vec<WireItem>,
     /// The results of the first sources, from earlier logins.
     pub(crate) finished: Vec<WireItemResult>,
-    /// The destinations that have been offered all of those.
+    /// The destinations that have each of those which any destination has.
     pub(crate) served: Vec<String>,
     /// Where the output goes.
     pub screen: UserScreen,
@@ -119,6 +119,7 @@ pub struct BarState {
 pub struct WireItemResult {
     digest: Option<[u8; 32]>,
     is_skipped: bool,
+    /// With a `fault`, it says instead whether some destinations have the item.
     is_unchanged: bool,
     is_refused: bool,
     fault: Option<WireFailure>,
@@ -158,7 +159,7 @@ impl From<&ItemResult> for WireItemResult {
         Self {
             digest: result.digest.map(|digest| digest.0),
             is_skipped: result.is_skipped,
-            is_unchanged: result.is_unchanged,
+            is_unchanged: result.is_unchanged || (result.is_partial && result.failure.is_some()),
             is_refused: result.is_refused,
             fault: result.failure.as_ref().map(WireFailure::from),
         }
@@ -171,7 +172,7 @@ impl From<WireItemResult> for ItemResult {
         let is_good = finished.fault.is_none();
         Self {
             directory_transfer: None,
-            is_partial: !is_good && finished.digest.is_some(),
+            is_partial: !is_good && finished.is_unchanged,
             digest: finished.digest.map(Digest),
             is_skipped: finished.is_skipped && is_good,
             is_unchanged: finished.is_unchanged && is_good && !finished.is_skipped,

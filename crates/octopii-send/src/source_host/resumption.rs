@@ -11,7 +11,8 @@ use crate::source_host::message::{SendRequest, SourceHostReport};
 pub struct SourceHostResumption<'a> {
     /// The results of the first items.
     pub(crate) finished: Vec<ItemResult>,
-    /// The destinations that have been offered all of those. The others start at the first item.
+    /// The destinations that have each of those which any destination has. The others start at the
+    /// first item.
     pub(crate) served: Vec<String>,
     report: Option<&'a dyn Fn(SourceHostReport)>,
     /// The destinations in the latest [`SourceHostReport::Begun`].
@@ -30,8 +31,8 @@ impl<'a> SourceHostResumption<'a> {
         }
     }
 
-    /// Reports the result of the item at `position`. The `served` destinations have been offered
-    /// this item, and all before it.
+    /// Reports the result of the item at `position`. The `served` destinations need neither
+    /// this item, nor those before it.
     pub(crate) fn report_result(&self, position: usize, result: &ItemResult, served: Vec<String>) {
         let Some(report) = self.report else { return };
         if self.reported.borrow().as_ref() != Some(&served) {
