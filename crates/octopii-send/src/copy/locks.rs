@@ -1,8 +1,9 @@
 //! Waits for a directory whose lock is going to end.
 //!
-//! A refusal does not say who has the lock. It can be another transfer of the same item, as when two
-//! hosts share their home. It can also be the process of a lost login, of this command or an earlier
-//! one, which soon gives up. Any other lock is that of a running command, and the refusal stands.
+//! A refusal does not name the holder of the lock. It can be another transfer of the same item, as
+//! when two hosts share their home. It can also be the process of a lost login, of this command or
+//! an earlier one, which soon gives up. Any other lock is that of a running command, and the
+//! refusal stands.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -44,7 +44,7 @@ pub(super) fn run(seed: u64) -> Trace {
 
             let dir = tempfile::tempdir().unwrap();
             let fleet = Fleet::new(case, dir.path());
-            LocalSet::new().run_until(jobs::run(&fleet)).await;
+            LocalSet::new().run_until(Box::pin(jobs::run(&fleet))).await;
         })
     });
     // The times of real files differ from run to run, so the scenario has no trace.

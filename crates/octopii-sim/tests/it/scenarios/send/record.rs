@@ -123,9 +123,8 @@ impl Observer for Recorder {
             }
             Event::Release { peer, event } => {
                 tracing::info!("{now:.2?}: {peer}: {event:?}");
-                self.update(peer, |it| {
-                    it.is_current = matches!(event, ReleaseEvent::Current { .. })
-                });
+                let is_current = matches!(event, ReleaseEvent::Current { .. });
+                self.update(peer, |it| it.is_current = is_current);
             }
             Event::WatchInterrupted { peer, error } => tracing::info!("{now:.2?}: {peer}: {error}"),
             _ => {}
