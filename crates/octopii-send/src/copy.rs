@@ -191,21 +191,24 @@ impl SendScheduler<'_> {
 
     /// Sends one item. Repeats a directory as long as its lock can end by itself.
     async fn send_item(&self, at: usize, item: usize, peer: (String, SocketAddr)) {
-        let logins = self.destinations[at].logins();
+        let destination = &self.destinations[at];
         let has_limit = self.job.plan.items[item].options.max_delete().is_some();
-        let mut first_refusal = None;
+        let mut is_first_attempt = true;
+        let mut orphans_end = Instant::now();
         loop {
-            let is_first_attempt = first_refusal.is_none();
+            let logins = destination.logins();
             let is_shared = is_first_attempt && self.is_shared(item);
             let mark = self.locks.begin(item);
             let refusal = self.attempt(at, item, peer.clone(), is_shared).await;
             self.locks.end(mark, refusal.is_some());
             let Some(refusal) = refusal else { return };
 
-            let since = *first_refusal.get_or_insert_with(Instant::now);
-            let orphans_end = since + self.destinations[at].orphan_wait(self.job.plan.options);
+            let has_lost_login = destination.logins() != logins;
+            if is_first_attempt || has_lost_login {
+                orphans_end = Instant::now() + destination.orphan_wait(self.job.plan.options);
+            }
             // A new transfer would not know what the lost login has removed.
-            let forgets_removals = has_limit && self.destinations[at].logins() != logins;
+            let forgets_removals = has_limit && has_lost_login;
             if forgets_removals || !self.locks.may_end(mark, orphans_end) {
                 return self.record(at, item, refusal);
             }
@@ -215,6 +218,7 @@ impl SendScheduler<'_> {
             if !self.locks.wait(mark, orphans_end).await {
                 return self.record(at, item, refusal);
             }
+            is_first_attempt = false;
         }
     }
 
