@@ -34,14 +34,23 @@ pub(crate) struct SendOutcome {
     /// Content bytes that this node has sent.
     pub(crate) sent_bytes: u64,
     pub(crate) duration: Duration,
-    /// Whether the receiver had a part of the content, or an older version.
-    pub(crate) had_head_start: bool,
+    pub(crate) head_start: HeadStart,
+}
+
+/// What the receiver had before the transfer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(crate) struct HeadStart {
+    /// Bytes of the content.
+    have: u64,
+    /// Length of an older version.
+    older_len: Option<u64>,
 }
 
 impl SendOutcome {
     /// Returns the outcome of a transfer that failed before it reached the receiver.
     pub(crate) fn failed(error: TransferError, duration: Duration) -> Self {
-        Self { result: Err(error), verified: 0, sent_bytes: 0, duration, had_head_start: false }
+        let head_start = HeadStart::default();
+        Self { result: Err(error), verified: 0, sent_bytes: 0, duration, head_start }
     }
 }
 

@@ -26,12 +26,12 @@ use tokio::time::{Instant, sleep};
 use crate::plan::progress::{Phase, Progress, ProgressMeter};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{Acknowledgement, TransferStatus};
-use crate::sender::SendOutcome;
 use crate::sender::content::{OutgoingContent, SizeAndDigest};
 use crate::sender::session::compat::{ChunkCapabilities, OfferFeatures, explain_bad_name};
 use crate::sender::session::retry::{Retry, is_busy, within};
 use crate::sender::session::status_query::{final_status, is_outcome_uncertain};
 use crate::sender::session::turn::SlotWait;
+use crate::sender::{HeadStart, SendOutcome};
 use crate::shared::SharedServiceState;
 use crate::tracker::{TrackedTransfer, TransferDescription};
 use crate::{FailureCode, Receipt, TransferError, TransferId, TransferPlan, decode_name};
@@ -92,8 +92,7 @@ struct SendAttempt {
     whole: Option<SizeAndDigest>,
     /// Whether the receiver continues the content of an earlier transfer.
     is_resumed: bool,
-    /// Whether it has any content, or an older version.
-    has_head_start: bool,
+    head_start: HeadStart,
 }
 
 impl SendSession {
@@ -168,9 +167,9 @@ impl SendSession {
                 (Ok(receipt), stream)
             }
         };
-        let had_head_start = self.attempt.lock().has_head_start;
+        let head_start = self.attempt.lock().head_start;
         let verified = self.verified();
-        (SendOutcome { result, verified, sent_bytes, duration, had_head_start }, stream)
+        (SendOutcome { result, verified, sent_bytes, duration, head_start }, stream)
     }
 
     fn timed_out(&self, after: Duration) -> TransferError {

@@ -182,3 +182,20 @@ async fn new_hosts_stay_in_the_chain_beside_hosts_with_an_older_version() {
     // The differences are small, and the new hosts get the rest from the others.
     assert!(uploads < 0.12, "the time of {uploads} uploads");
 }
+
+/// The slow host needs 28 s.
+#[simulated]
+async fn update_of_all_hosts_passes_a_slow_one() {
+    const FILES: usize = 20;
+    let fleet = Fleet::new(HOSTS, FILES * (BLOCK + 1), FILES);
+    for host in &fleet.hosts {
+        for n in 0..FILES {
+            put(&host.inbox().join("tree"), &n.to_string(), &vec![7; BLOCK + 2]);
+        }
+        host.open_trees(|inbox| inbox.existing(Existing::Replace));
+    }
+
+    fleet.hinder(0, Handicap::Downlink).await;
+    let seconds = fleet.send(Some(0)).await;
+    assert!(seconds < 14.0, "{seconds} s");
+}

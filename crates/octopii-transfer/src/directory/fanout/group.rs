@@ -5,7 +5,7 @@
 //! files as separate chunks, small files in chunks of packs. If only one peer needs a file, or if
 //! relaying fails, the sender of that peer sends the file directly.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -230,13 +230,13 @@ async fn relay_large(
     let (tx, mut outcomes) = mpsc::channel(peers.len());
     let sending = chain(shared, source, recipients, plan, tx);
     let mut timing = ChunkTiming::default();
-    let mut has_equal_work = true;
+    let mut head_starts = HashSet::new();
     let delivering = async {
         while let Some((at, outcome)) = outcomes.recv().await {
-            let SendOutcome { result, sent_bytes, duration, had_head_start, .. } = outcome;
-            has_equal_work &= !had_head_start;
+            let SendOutcome { result, sent_bytes, duration, head_start, .. } = outcome;
             let delivery = match result {
                 Ok(receipt) => {
+                    head_starts.insert(head_start);
                     timing.arrivals.push(Arrival { peer: indices[at], after: duration });
                     GroupDelivery::Large(SentFile { resumed: receipt.resumed, sent_bytes })
                 }
@@ -247,5 +247,5 @@ async fn relay_large(
     };
     tokio::join!(sending, delivering);
     // A peer that needs all bytes is not slow because another one needs few.
-    if has_equal_work { timing } else { ChunkTiming::default() }
+    if head_starts.len() == 1 { timing } else { ChunkTiming::default() }
 }

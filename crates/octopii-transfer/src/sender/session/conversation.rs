@@ -15,6 +15,7 @@ use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, Acceptance, Acknowledgement, MAX_REPAIRS, OfferBody, Tag};
+use crate::sender::HeadStart;
 use crate::sender::content::{FeedItem, MessageFeed, OutgoingContent};
 use crate::sender::encoding::{Block, BlockCompressor};
 use crate::sender::session::in_transit::BlocksInTransit;
@@ -71,7 +72,7 @@ impl SendSession {
             let _in_flight = connection.queue_for(self.shared.class, StreamKind::Transfer).start();
             let have = accepted.have.bytes;
             self.check_acceptance(&offer, &accepted, has_differences)?;
-            self.attempt.lock().has_head_start = have > 0 || accepted.older_len.is_some();
+            self.attempt.lock().head_start = HeadStart { have, older_len: accepted.older_len };
             // Hashing this content can take longer than the idle timeout.
             let hashing = self.activity.pause_reading();
             let exists = accepted.exists;
