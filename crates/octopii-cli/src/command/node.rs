@@ -28,6 +28,9 @@ use crate::{identity, setting_names};
 /// Pause between two looks at the members, while the node waits to be added.
 const MEMBERSHIP_POLL: Duration = Duration::from_millis(200);
 
+/// Time for a shutdown beside its drain. A node that needs longer can have a hung disk.
+const CLOSING_TIME: Duration = Duration::from_secs(30);
+
 pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), Failure> {
     let NodeArgs { until_eof, replace, no_add, .. } = args;
     let has_join = args.join.is_some();
@@ -98,7 +101,7 @@ pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), F
     systemd::stopping();
     tokio::select! {
         () = cx.close() => {}
-        never = ignore_signals() => match never {},
+        never = ignore_signals(config.rpc.drain_timeout + CLOSING_TIME) => match never {},
     }
     // Report files that were acknowledged during the shutdown.
     while let Ok(chunk) = arrivals.try_recv() {
@@ -107,10 +110,16 @@ pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), F
     outcome
 }
 
-/// Keeps further signals from cutting a shutdown short. Its drain has a time limit of its own.
-async fn ignore_signals() -> Infallible {
-    while let Ok(stop) = StopSignal::listen() {
-        stop.0.await;
+/// Keeps further signals from cutting a shutdown short, for as long as a normal one can take.
+async fn ignore_signals(time: Duration) -> Infallible {
+    let ignoring = async {
+        while let Ok(stop) = StopSignal::listen() {
+            stop.0.await;
+        }
+    };
+    tokio::select! {
+        () = ignoring => {}
+        () = tokio::time::sleep(time) => {}
     }
     std::future::pending().await
 }
