@@ -6,7 +6,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
-use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_rpc::{Bincode, Code, Codec, Context, Router, Status};
@@ -39,9 +38,6 @@ use crate::protocol::types::{LogId, TypeConfig, Vote};
 use crate::protocol::wire::{self, WireVote};
 use crate::released_text::cause;
 use crate::snapshot::received::ReceivedSnapshots;
-
-/// Delay of the refusal of a disputed snapshot. The leader sends the next one soon after it.
-const REFUSAL_DELAY: Duration = Duration::from_secs(3);
 
 /// State that all request handlers share.
 pub(crate) struct MemberService {
@@ -299,9 +295,9 @@ impl MemberService {
         }
         if sender == SenderState::Disputed {
             self.machine.discard(path).await;
-            return Err(self.refuse_disputed_snapshot(context.peer.node_id).await);
+            return Err(self.refuse_disputed_snapshot(context.peer.node_id));
         }
-        if (self.machine.is_diverged() || sender == SenderState::Confirmed)
+        if (self.machine.is_diverged() || sender == SenderState::Doubtful)
             && let Err(error) = self.machine.save_backup().await
         {
             tracing::warn!("refused a received snapshot: {error}");
@@ -326,7 +322,7 @@ impl MemberService {
         installed
     }
 
-    async fn refuse_disputed_snapshot(&self, from: NodeId) -> Status {
+    fn refuse_disputed_snapshot(&self, from: NodeId) -> Status {
         let message = format!(
             "node {} stays behind, and refuses the snapshots of node {from}, because their states \
              differ and no majority has decided for node {from}: start all voters. If the two \
@@ -334,7 +330,6 @@ impl MemberService {
             self.local.node_id
         );
         self.network.endpoint.monitor().record_repeated(EventKind::Diverged, &message);
-        tokio::time::sleep(REFUSAL_DELAY).await;
         Status::new(Code::FailedPrecondition, message)
     }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryFutureExt};
 use octopii_rpc::{Code, Status};
@@ -15,7 +16,7 @@ use openraft::raft::{AppendEntriesRequest, AppendError};
 use openraft::storage::RaftLogReader;
 use rustix::io::Errno;
 use tokio::io::AsyncWriteExt;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::apply::headroom::SHORT;
 use crate::apply::state::DIVERGED;
@@ -35,6 +36,9 @@ pub(super) const MAX_SEGMENT: u64 = 64 << 20;
 /// The same for a member that is short of space. It needs room for about four segments beside the
 /// store.
 const SHORT_SEGMENT: u64 = 2 << 20;
+
+/// Pause after a member has refused a snapshot in a dispute. Each attempt costs a segment.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(20);
 
 type Snapshot = openraft::Snapshot<LeaderId, Membership, SnapshotData>;
 
@@ -86,8 +90,13 @@ impl MemberClient {
         let network = self.network.clone();
         let target = self.target;
         let member = self.member.clone();
-        let sending =
-            async move { network.install_snapshot(target, &member, vote.into(), snapshot).await };
+        let sending = async move {
+            let answer = network.install_snapshot(target, &member, vote.into(), snapshot).await;
+            if answer.as_ref().is_err_and(|status| status.code == Code::FailedPrecondition) {
+                sleep(REFUSAL_PAUSE).await;
+            }
+            answer
+        };
         self.snapshot.start(self.network.endpoint.executor(), last, room, sending);
         Ok(())
     }

@@ -473,6 +473,43 @@ async fn member_that_differs_keeps_its_state_until_the_leader_is_outvoted() {
     }
 }
 
+/// After their restarts, the two can no longer compare themselves.
+#[simulated]
+async fn member_that_differs_keeps_its_state_across_restarts() {
+    let mut cluster = Cluster::with_refused_snapshot(Storage::Disk, [New, Old, Old]).await;
+    sleep(Duration::from_secs(5)).await;
+    cluster.nodes[1].shutdown().await;
+    cluster.nodes[2].shutdown().await;
+    cluster.restart(0, New).await;
+    cluster.restart(2, Old).await;
+    let third = &cluster.nodes[2];
+    eventually("the refusal", async || has_event_with(third, "refuses the snapshots")).await;
+
+    cluster.restart(1, Old).await;
+    sleep(Duration::from_secs(60)).await;
+    assert!(!is_diverged(&cluster.nodes[1]).await);
+    assert_eq!(ann(&cluster.nodes[1]).await, "present");
+}
+
+/// The third member has never learnt that it differs.
+#[simulated]
+async fn member_that_cannot_compare_saves_its_state_before_it_copies_a_disputed_one() {
+    let mut cluster = Cluster::start(Storage::Disk, &[New, Old, Old], 0).await;
+    assert_eq!(ann(&cluster.nodes[2]).await, "present");
+    cluster.nodes[2].shutdown().await;
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    cluster.outlast_the_log(0).await;
+    sleep(Duration::from_secs(5)).await;
+    cluster.nodes[1].shutdown().await;
+
+    cluster.restart(0, New).await;
+    cluster.restart(2, Old).await;
+    eventually("a write", async || cluster.nodes[0].propose("+bob").await).await;
+    assert!(has_event_with(&cluster.nodes[2], "too far behind to compare itself"));
+    assert_eq!(cluster.ann_in_saved_state(2).await, "present");
+}
+
 /// After its restart, the second member cannot compare itself with the third one.
 #[simulated]
 async fn member_that_differs_saves_its_state_once_a_majority_confirms_the_leader() {

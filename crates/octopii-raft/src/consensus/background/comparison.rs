@@ -86,8 +86,8 @@ pub(crate) enum SenderState {
     Unsuspected,
     /// It differs, and no majority has decided for it.
     Disputed,
-    /// It has differed, and a majority has agreed with it since.
-    Confirmed,
+    /// It may differ, but this node has no ground to refuse it. It saves its own state first.
+    Doubtful,
 }
 
 /// Compares this node with the sender `id` of a snapshot now. After a restart, the snapshot can
@@ -100,17 +100,34 @@ pub(crate) async fn check_sender(
     let (Some(member), Some(own)) = (local.member(id), network.latest_sample()) else {
         return SenderState::Unsuspected;
     };
-    if let Err(status) = ask(network, id, &member, own).await {
+    let sample = ask(network, id, &member, own).await.unwrap_or_else(|status| {
         tracing::debug!("cannot compare revisions with node {id}: {status}");
-    }
-    if !network.differences.all().contains_key(&id) {
+        None
+    });
+    let differs = network.differences.all().contains_key(&id);
+    if sample.is_some() && !differs {
         return SenderState::Unsuspected;
     }
 
+    // After a restart, this node knows that it has differed, but not from whom.
+    let may_differ = differs || network.machine.is_disputed();
     // Only the sender can tell: the others may have forgotten the entries that this node has.
     match network.call(id, &member, message::IS_DISPUTED, (), network.check_time()).await {
-        Ok(false) => SenderState::Confirmed,
-        Ok(true) | Err(_) => SenderState::Disputed,
+        Ok(true) if may_differ => SenderState::Disputed,
+        Ok(true) => {
+            let message = format!(
+                "node {id} differs from another member, and no majority has decided between them. \
+                 This node is too far behind to compare itself, so its copy will count as a vote \
+                 for the state of node {id}"
+            );
+            network.endpoint.monitor().record_repeated(EventKind::Diverged, message);
+            SenderState::Doubtful
+        }
+        _ if !may_differ => SenderState::Unsuspected,
+        Ok(false) => SenderState::Doubtful,
+        // A leader of an earlier release would never confirm a decision.
+        Err(status) if status.code == Code::Unimplemented => SenderState::Doubtful,
+        Err(_) => SenderState::Disputed,
     }
 }
 
