@@ -297,7 +297,13 @@ impl MemberService {
             self.machine.discard(path).await;
             return Err(self.refuse_disputed_snapshot(context.peer.node_id));
         }
-        if (self.machine.is_diverged() || sender == SenderState::Doubtful)
+        // A member that has never differed must not stay behind for lack of space.
+        if sender == SenderState::Unverified
+            && let Err(error) = self.machine.save_backup().await
+        {
+            tracing::warn!("{error}");
+        }
+        if (self.machine.is_diverged() || sender == SenderState::Confirmed)
             && let Err(error) = self.machine.save_backup().await
         {
             tracing::warn!("refused a received snapshot: {error}");
@@ -325,8 +331,9 @@ impl MemberService {
     fn refuse_disputed_snapshot(&self, from: NodeId) -> Status {
         let message = format!(
             "node {} stays behind, and refuses the snapshots of node {from}, because their states \
-             differ and no majority has decided for node {from}: start all voters. If the two \
-             still differ, repair the wrong one, as `octopii cluster status` describes",
+             may differ and no majority has decided for node {from}: start all voters. If that \
+             is not enough, choose the state to give up, and repair that member: create the empty \
+             file `state/repair` in its data directory, and restart it",
             self.local.node_id
         );
         self.network.endpoint.monitor().record_repeated(EventKind::Diverged, &message);

@@ -86,8 +86,10 @@ pub(crate) enum SenderState {
     Unsuspected,
     /// It differs, and no majority has decided for it.
     Disputed,
-    /// It may differ, but this node has no ground to refuse it. It saves its own state first.
-    Doubtful,
+    /// It has differed or may have, and is no longer in a dispute, or too old to tell.
+    Confirmed,
+    /// It is in a dispute with another member, and this node cannot compare itself.
+    Unverified,
 }
 
 /// Compares this node with the sender `id` of a snapshot now. After a restart, the snapshot can
@@ -121,12 +123,12 @@ pub(crate) async fn check_sender(
                  for the state of node {id}"
             );
             network.endpoint.monitor().record_repeated(EventKind::Diverged, message);
-            SenderState::Doubtful
+            SenderState::Unverified
         }
         _ if !may_differ => SenderState::Unsuspected,
-        Ok(false) => SenderState::Doubtful,
+        Ok(false) => SenderState::Confirmed,
         // A leader of an earlier release would never confirm a decision.
-        Err(status) if status.code == Code::Unimplemented => SenderState::Doubtful,
+        Err(status) if status.code == Code::Unimplemented => SenderState::Confirmed,
         Err(_) => SenderState::Disputed,
     }
 }
