@@ -79,14 +79,14 @@ pub(crate) async fn answer(
     Ok(own)
 }
 
-/// What this node knows of the member whose snapshot would replace its state.
+/// What this node knows of the sender of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SenderState {
     /// No difference is known.
     Unsuspected,
     /// It differs, and no majority has decided for it.
     Disputed,
-    /// It has differed or may have, and is no longer in a dispute, or too old to tell.
+    /// It may have differed, but reports no dispute. A node of 0.1.5 never reports one.
     Confirmed,
     /// It is in a dispute with another member, and this node cannot compare itself.
     Unverified,
