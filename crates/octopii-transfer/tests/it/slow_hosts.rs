@@ -183,19 +183,29 @@ async fn new_hosts_stay_in_the_chain_beside_hosts_with_an_older_version() {
     assert!(uploads < 0.12, "the time of {uploads} uploads");
 }
 
-/// The slow host needs 28 s.
+/// The slow host needs 28 s. The older versions have nothing in common with the new files.
 #[simulated]
-async fn update_of_all_hosts_passes_a_slow_one() {
+async fn update_passes_a_slow_host() {
     const FILES: usize = 20;
-    let fleet = Fleet::new(HOSTS, FILES * (BLOCK + 1), FILES);
-    for host in &fleet.hosts {
-        for n in 0..FILES {
-            put(&host.inbox().join("tree"), &n.to_string(), &vec![7; BLOCK + 2]);
+    // The length of each host's older version, beyond a block.
+    let cases = [
+        [Some(2); HOSTS],
+        [Some(2), Some(3), Some(4)],
+        [Some(2), None, None],
+        [None, Some(2), Some(2)],
+    ];
+    for older in cases {
+        let fleet = Fleet::new(HOSTS, FILES * (BLOCK + 1), FILES);
+        for (host, extra) in fleet.hosts.iter().zip(older) {
+            host.open_trees(|inbox| inbox.existing(Existing::Replace));
+            let Some(extra) = extra else { continue };
+            for n in 0..FILES {
+                put(&host.inbox().join("tree"), &n.to_string(), &vec![7; BLOCK + extra]);
+            }
         }
-        host.open_trees(|inbox| inbox.existing(Existing::Replace));
-    }
 
-    fleet.hinder(0, Handicap::Downlink).await;
-    let seconds = fleet.send(Some(0)).await;
-    assert!(seconds < 14.0, "{seconds} s");
+        fleet.hinder(0, Handicap::Downlink).await;
+        let seconds = fleet.send(Some(0)).await;
+        assert!(seconds < 14.0, "{older:?}: {seconds} s");
+    }
 }

@@ -231,12 +231,14 @@ async fn relay_large(
     let sending = chain(shared, source, recipients, plan, tx);
     let mut timing = ChunkTiming::default();
     let mut head_starts = HashSet::new();
+    let mut sent_to_first = None;
     let delivering = async {
         while let Some((at, outcome)) = outcomes.recv().await {
             let SendOutcome { result, sent_bytes, duration, head_start, .. } = outcome;
             let delivery = match result {
                 Ok(receipt) => {
                     head_starts.insert(head_start);
+                    sent_to_first.get_or_insert(sent_bytes);
                     timing.arrivals.push(Arrival { peer: indices[at], after: duration });
                     GroupDelivery::Large(SentFile { resumed: receipt.resumed, sent_bytes })
                 }
@@ -247,5 +249,6 @@ async fn relay_large(
     };
     tokio::join!(sending, delivering);
     // A peer that needs all bytes is not slow because another one needs few.
-    if head_starts.len() == 1 { timing } else { ChunkTiming::default() }
+    let has_equal_work = head_starts.len() == 1 || sent_to_first >= Some(file.size / 2);
+    if has_equal_work { timing } else { ChunkTiming::default() }
 }
