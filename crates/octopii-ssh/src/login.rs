@@ -22,6 +22,7 @@ use tokio::io::BufReader;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Instant, sleep, timeout};
 
+use self::backoff::LoginBackoff;
 use self::bootstrap::{LaunchMethod, ScriptStep, ScriptStreams};
 use self::installer::{InstallError, Installer};
 use self::queue::LoginQueues;
@@ -105,6 +106,7 @@ pub(super) struct LoginManager {
     /// The command for the login shell.
     command: OnceCell<String>,
     timeout: LoginTimeout,
+    retries: u32,
     events: EventCallback,
     executor: Executor,
     queues: LoginQueues,
@@ -140,6 +142,13 @@ struct FailedLogin {
     exit: Option<LoginExit>,
 }
 
+/// A login that has reached the script, but no remote side.
+enum FailedStart {
+    /// Another login can succeed.
+    LostUpload(Error),
+    Final(Error),
+}
+
 impl LoginManager {
     pub(super) fn new(hosts: &SessionPlan, events: EventCallback) -> Self {
         let executor = hosts.machine.executor();
@@ -159,6 +168,7 @@ impl LoginManager {
             task: hosts.task,
             command: OnceCell::new(),
             timeout: hosts.timeout,
+            retries: hosts.retries,
             events: EventCallback::clone(&events),
             executor: executor.clone(),
             queues: LoginQueues::default(),
@@ -198,21 +208,32 @@ impl LoginManager {
         self.ask(host, idle, request, &first_frames).await
     }
 
-    /// Logs in to `host`, and starts the remote side there.
+    /// Logs in to `host`, and starts the remote side there. Repeats an upload that has lost its
+    /// connection, because no transfer runs yet that could ask for another login.
     pub(super) async fn reach(&self, host: &HostPath) -> Result<IdleLogin, Error> {
         let login = host.login();
         let (command, settings) = tokio::join!(self.command(), self.settings(&login));
-        let logging_in = self.queues.run(&settings, self.log_in(&login, command, &settings));
-        let (process, mut streams, step) = logging_in.await?;
-        process.clear_messages();
+        let mut retries = self.retries;
+        let mut backoff = LoginBackoff::default();
+        loop {
+            let logging_in = self.queues.run(&settings, self.log_in(&login, command, &settings));
+            let (process, mut streams, step) = logging_in.await?;
+            process.clear_messages();
 
-        if let Err(failure) = self.installer.run(&login, &mut streams, step).await {
+            let Err(failure) = self.installer.run(&login, &mut streams, step).await else {
+                let channel = SshChannel::new(streams.stdout, streams.stdin);
+                return Ok(IdleLogin { process, channel, settings });
+            };
             drop(streams);
-            return Err(self.give_up(&login, process, failure).await);
-        }
+            let loss = match self.give_up(&login, process, failure).await {
+                FailedStart::LostUpload(loss) if retries > 0 => loss,
+                failed => return Err(failed.into_error()),
+            };
 
-        let channel = SshChannel::new(streams.stdout, streams.stdin);
-        Ok(IdleLogin { process, channel, settings })
+            retries -= 1;
+            sleep(backoff.after(Duration::ZERO)).await;
+            (self.events)(Event::Lost { host, error: &loss });
+        }
     }
 
     /// Gives a remote side its task. The `first_frames` of the tunnel follow the request.
@@ -248,7 +269,7 @@ impl LoginManager {
             Err(error) => error,
         };
         drop(channel);
-        Err(self.give_up(&login, process, InstallError::Io(error)).await)
+        Err(self.give_up(&login, process, InstallError::Io(error)).await.into_error())
     }
 
     /// Sends the request, and returns the answer.
@@ -306,35 +327,29 @@ impl LoginManager {
         login: &str,
         process: Box<dyn LoginProcess>,
         failure: InstallError,
-    ) -> Error {
+    ) -> FailedStart {
         if let InstallError::Io(error) | InstallError::Upload(error) = &failure
             && let Err(timed_out) = self.check_time(login, error)
         {
-            return timed_out;
+            return FailedStart::Final(timed_out);
         }
 
         let exit = process.end().await;
-        let why = match failure {
-            InstallError::Io(e) => {
-                let reason = exit.reason(&e);
-                return Error::failed(format!("Octopii did not start on {login}: {reason}"));
-            }
+        let message = match failure {
             InstallError::Upload(e) if exit.is_lost() => {
-                return Error::failed(format!(
-                    "lost the ssh connection to {login} during the upload of Octopii ({}): repeat the command",
+                return FailedStart::LostUpload(Error::failed(format!(
+                    "lost the ssh connection to {login} during the upload of Octopii ({})",
                     exit.reason(&e)
-                ));
+                )));
             }
-            InstallError::Upload(e) => format!("the upload failed ({})", exit.reason(&e)),
-            InstallError::Missing(why) => why,
-            InstallError::Advised(why) => {
-                return Error::failed(format!("{login} has no suitable Octopii, and {why}"));
+            InstallError::Io(e) => format!("Octopii did not start on {login}: {}", exit.reason(&e)),
+            InstallError::Upload(e) => {
+                advise_installing(login, &format!("the upload failed ({})", exit.reason(&e)))
             }
+            InstallError::Missing(why) => advise_installing(login, &why),
+            InstallError::Advised(why) => format!("{login} has no suitable Octopii, and {why}"),
         };
-        Error::failed(format!(
-            "{login} has no suitable Octopii, and {why}: install Octopii {} there, in the PATH or in ~/.local/bin",
-            env!("CARGO_PKG_VERSION")
-        ))
+        FailedStart::Final(Error::failed(message))
     }
 
     /// Returns when the script has printed its first line.
@@ -477,6 +492,23 @@ impl LoginManager {
         };
         Err(Error::new(kind, format!("{login} has not answered within the --timeout")))
     }
+}
+
+impl FailedStart {
+    fn into_error(self) -> Error {
+        match self {
+            Self::LostUpload(loss) => Error::failed(format!("{loss}: repeat the command")),
+            Self::Final(error) => error,
+        }
+    }
+}
+
+fn advise_installing(login: &str, why: &str) -> String {
+    format!(
+        "{login} has no suitable Octopii, and {why}: install Octopii {} there, in the PATH or in \
+         ~/.local/bin",
+        env!("CARGO_PKG_VERSION")
+    )
 }
 
 async fn show_messages_if_slow(process: &dyn LoginProcess) -> Infallible {

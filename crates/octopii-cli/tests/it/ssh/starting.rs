@@ -60,14 +60,18 @@ fn a_host_without_gzip_gets_the_plain_program() {
 }
 
 #[test]
-fn a_lost_connection_during_the_upload_asks_for_another_run() {
+fn an_upload_that_loses_its_connection_is_repeated_within_the_retries() {
     let scene = Scene::for_upload(&["web1"]);
     scene.put(
         "breaking",
-        r#"echo "octopii-ssh: absent plain unknown $(uname -sm)"; read line; exit 255"#,
+        r#"[ "$1" = -G ] && exit 1
+        echo login >> logins; echo "octopii-ssh: absent plain unknown $(uname -sm)"
+        read line; exit 255"#,
     );
-    let output = scene.command_through("sh breaking", &["send", "site", "web1:"]).output().unwrap();
+    let send = ["send", "--retries", "2", "site", "web1:"];
+    let output = scene.command_through("sh breaking", &send).output().unwrap();
     failed(&output, 1, "during the upload of Octopii");
+    assert_eq!(scene.text("logins").lines().count(), 3);
 }
 
 #[test]
