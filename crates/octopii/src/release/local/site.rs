@@ -124,7 +124,8 @@ impl DeploySite {
                 return refuse(
                     DiskErrorCause::Busy,
                     "is in use by another follower of a release, or by `octopii send --release`: \
-                     wait for that process to finish"
+                     wait for that process to finish. Hosts that share a file system need a \
+                     directory each"
                         .into(),
                 );
             }
