@@ -4,7 +4,7 @@
 //! share one call on a blocking thread.
 
 use std::convert::Infallible;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use crate::protocol::{Acceptance, AckLevel, OfferBody, ResumePoint};
 use crate::receiver::partial::journal::JournalHeader;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
+use crate::receiver::partial::unused_dir::remove_if_abandoned;
 use crate::receiver::relay::store::RelayedChunkGuard;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::archived::{ArchiveRules, ArchivedMetadata};
@@ -223,7 +224,13 @@ impl AdmittedOffer {
     ) -> Result<DestinationState, TransferError> {
         let mut older = None;
         if let Destination::File { dir, name, existing } = &decision.destination {
-            let path = dir.join(decode_name(name));
+            let name = PathBuf::from(decode_name(name));
+            // Between nodes, the interrupted directory can be that of another sender.
+            if *existing == Existing::Replace && self.resources.has_one_user {
+                let removed = remove_if_abandoned(&*self.resources.vfs, dir, &name);
+                removed.map_err(|e| TransferError::store("removing", dir.join(&name), e))?;
+            }
+            let path = dir.join(name);
             check_name_is_free(&*self.resources.vfs, &path, *existing)?;
             older = self.older_version(&path, *existing);
         }

@@ -162,9 +162,13 @@ async fn source_can_change_between_the_attempts() {
 
 #[simulated]
 async fn source_can_change_its_type_between_the_attempts() {
-    for (old, new) in
-        [("source", "source/f"), ("source/f", "source/f/g"), ("source/d/f", "source/d")]
-    {
+    let changes = [
+        ("source", "source/f"),
+        ("source/f", "source"),
+        ("source/f", "source/f/g"),
+        ("source/d/f", "source/d"),
+    ];
+    for (old, new) in changes {
         let scene = Scene::new(1);
         put(scene.home.path(), old, &content(SIZE));
         scene.interrupt(SIZE).await;
@@ -172,6 +176,26 @@ async fn source_can_change_its_type_between_the_attempts() {
         fs::rename(scene.source(), scene.home.path().join("old")).unwrap();
         put(scene.home.path(), new, b"new");
         scene.repeat(&format!("{old} has become {new}")).await;
+    }
+}
+
+#[simulated]
+async fn named_file_replaces_no_directory_of_the_user() {
+    for has_file in [false, true] {
+        let scene = Scene::new(1);
+        let copy = scene.peers[0].inbox().join("source");
+        fs::create_dir_all(&copy).unwrap();
+        if has_file {
+            put(&scene.source(), "f", &content(SIZE));
+            scene.interrupt(SIZE).await;
+            put(&copy, "own", b"own");
+            fs::remove_dir_all(scene.source()).unwrap();
+        }
+
+        fs::write(scene.source(), b"new").unwrap();
+        scene.execute(&Node::new(9), scene.plan()).await.remove(0).unwrap_err();
+        assert!(copy.is_dir());
+        assert_eq!(scene.leftovers("part").len(), usize::from(has_file));
     }
 }
 
@@ -274,7 +298,8 @@ impl VfsLayer for SmallDisk {
 
     fn free_space(&self, dir: &Path) -> io::Result<u64> {
         let taken = |path: &PathBuf| path.metadata().unwrap().blocks() * 512;
-        let taken: u64 = find(dir, "part").iter().map(taken).sum();
+        let inbox = dir.ancestors().find(|dir| dir.ends_with("inbox")).unwrap();
+        let taken: u64 = find(inbox, "part").iter().map(taken).sum();
         Ok((SIZE as u64 + 100_000).saturating_sub(taken))
     }
 }
@@ -290,6 +315,25 @@ async fn space_that_a_killed_receiver_has_reserved_is_used_again() {
     let partial = RealVfs.open(&scene.leftovers("part")[0], OpenMode::ReadWrite).unwrap();
     partial.allocate(SIZE as u64).unwrap();
     assert_eq!(scene.repeat("a full disk").await, CHECKPOINT as u64);
+}
+
+#[simulated]
+async fn useless_partial_file_takes_no_space_from_the_new_files() {
+    // The path of the new files, their number, and the bytes that are resumed.
+    for (new, files, resumed) in
+        [("g", 1, 0), ("other/f", 1, 0), ("small", 64, 0), ("d/f", 1, CHECKPOINT)]
+    {
+        let scene = Scene::with(vec![Node::with(2, Arc::new(SmallDisk), quick())]);
+        scene.peers[0].transfer.defer_sweeps();
+        put(&scene.source(), "d/f", &content(SIZE));
+        scene.interrupt(SIZE).await;
+
+        fs::remove_file(scene.source().join("d/f")).unwrap();
+        for (n, part) in content(SIZE).chunks(SIZE / files).enumerate() {
+            put(&scene.source(), &format!("{new}{}", "x".repeat(n)), part);
+        }
+        assert_eq!(scene.repeat(new).await, resumed as u64, "{new}");
+    }
 }
 
 /// A sender of version 0.1.5 offers again without waiting for the end of its cancelled transfer.

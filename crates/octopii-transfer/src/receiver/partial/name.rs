@@ -64,6 +64,17 @@ impl PartialName {
         dir.join(format!("{}{JOURNAL_SUFFIX}", self.0))
     }
 
+    /// Returns whether a running transfer has the partial file in `dir`. Blocks.
+    pub(crate) fn is_in_use(&self, vfs: &dyn Vfs, dir: &Path) -> bool {
+        self.lock_in(vfs, dir).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock)
+    }
+
+    /// Returns whether `path` is a partial file or a journal of a running transfer. Blocks.
+    pub(crate) fn is_in_use_at(vfs: &dyn Vfs, path: &Path) -> bool {
+        let name = path.file_name().and_then(Self::parse);
+        name.is_some_and(|name| name.is_in_use(vfs, path.parent().unwrap_or(path)))
+    }
+
     /// Locks the partial file in `dir`. Fails with `WouldBlock` if a transfer is using it, and with
     /// `NotFound` if it is missing. Blocks.
     pub(crate) fn lock_in(&self, vfs: &dyn Vfs, dir: &Path) -> io::Result<Box<dyn LockGuard>> {

@@ -93,7 +93,7 @@ pub(crate) struct ReplacedDir {
 
 impl ReplacedDir {
     pub(super) fn new(root: &TargetDir, path: &Path) -> Self {
-        let is_empty = root.staging.only_leftovers_in(path).is_some();
+        let is_empty = root.staging.unused_dir(path).is_some();
         Self { path: path.to_owned(), is_empty }
     }
 }

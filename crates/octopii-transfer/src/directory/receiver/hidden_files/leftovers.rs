@@ -10,6 +10,7 @@ use octopii_vfs::{EntryKind, STAGING_PREFIX, VfsDir, staging_name};
 use crate::directory::path::{MAX_DIRECTORY_PATH, MAX_NAME, is_own_name};
 use crate::receiver::partial::retention::if_present;
 use crate::receiver::partial::sweep::PartialFileSweeper;
+use crate::receiver::partial::unused_dir::is_locked;
 use crate::warnings::is_refusal;
 
 const LOG: &str = "octopii_transfer::directory::receiver::place::leftovers";
@@ -164,10 +165,6 @@ pub(crate) fn search(
     Ok(())
 }
 
-pub(super) fn is_locked(base: &dyn VfsDir, dir: &Path) -> bool {
-    base.lock_dir(dir).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock)
-}
-
 /// Runs `change` while the owner can write to `dir`. Then restores its mode and time, and syncs it.
 pub(crate) fn with_write_access(
     base: &dyn VfsDir,
@@ -204,19 +201,6 @@ fn unless_refused(result: io::Result<()>) -> io::Result<()> {
 
 pub(crate) fn remove_files(base: &dyn VfsDir, files: &[PathBuf]) -> io::Result<()> {
     files.iter().try_for_each(|file| if_present(base.remove_file(file)))
-}
-
-/// Removes a directory that contains only files.
-pub(crate) fn remove_hidden_dir(base: &dyn VfsDir, dir: &Path) -> io::Result<()> {
-    match if_present(base.remove_dir(dir)) {
-        Err(e) if e.kind() == io::ErrorKind::DirectoryNotEmpty => {
-            for name in base.list(dir)? {
-                if_present(base.remove_file(&dir.join(name)))?;
-            }
-            base.remove_dir(dir)
-        }
-        other => other,
-    }
 }
 
 /// Removes the complete files in a staging directory, but not the partial ones, which can be

@@ -14,9 +14,10 @@ use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, Vfs, create_dir_all_durable, read_file, write_file_durable};
 
-use super::leftovers::{BESIDE, remove_hidden_dir, with_write_access};
+use super::leftovers::{BESIDE, with_write_access};
 use super::owner::OwnerRecord;
 use crate::Digest;
+use crate::receiver::partial::unused_dir::remove_hidden_dir;
 
 const LOG: &str = "octopii_transfer::directory::receiver::place::owner_store";
 

@@ -239,7 +239,7 @@ impl TreePartialFiles {
 
     /// Returns whether a running transfer has the partial file `name` in the absolute `dir`.
     pub(super) fn is_in_use(&self, dir: &Path, name: &PartialName) -> bool {
-        name.lock_in(&*self.vfs, dir).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock)
+        name.is_in_use(&*self.vfs, dir)
     }
 
     /// Removes everything from a staging directory that no transfer is using or should continue,
@@ -273,6 +273,23 @@ impl TreePartialFiles {
             Err(e) if e.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(false),
             removed => removed.map(|()| true),
         }
+    }
+
+    /// Removes the partial files in `dir` that this transfer has not begun, except the `needed`
+    /// paths below the base.
+    pub(super) fn remove_unneeded(
+        &self,
+        dir: &StagingDir,
+        needed: &BTreeSet<PathBuf>,
+    ) -> io::Result<()> {
+        let names = if_present(self.base.list(&dir.path))?;
+        let mut names: BTreeSet<_> = names.filter_map(|name| PartialName::parse(&name)).collect();
+        names.retain(|name| !needed.contains(&name.file_in(&dir.path)));
+        names.retain(|name| !self.is_unfinished(dir, name));
+
+        let limits = RetentionLimits::for_time(Duration::ZERO);
+        prune(&*self.vfs, &dir.absolute, &Vec::from_iter(names), limits, SystemTime::now())
+            .map(drop)
     }
 
     /// Removes the expired partial file of a single file, which is in `dir` itself.

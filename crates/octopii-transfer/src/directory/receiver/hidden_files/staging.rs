@@ -19,7 +19,7 @@ use octopii_vfs::{DirHandle, LockGuard, staging_name};
 use parking_lot::Mutex;
 
 use super::kind::RootKind;
-use super::leftovers::{TEMPORARY_SUFFIX, is_locked, remove_hidden_dir, with_write_access};
+use super::leftovers::{TEMPORARY_SUFFIX, with_write_access};
 use super::partials::{StagingDir, StagingRetention, TreePartialFiles};
 use crate::Digest;
 use crate::directory::path::MAX_DIRECTORY_PATH;
@@ -28,6 +28,7 @@ use crate::protocol::ResumeKey;
 use crate::protocol::name::TEMPORARY_PREFIX;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::retention::if_present;
+use crate::receiver::partial::unused_dir::UnusedDir;
 use crate::shared::SharedServiceState;
 
 const LOG: &str = "octopii_transfer::directory::receiver::place::staging";
@@ -65,6 +66,7 @@ pub(crate) struct StagingArea {
     /// Directory of version 0.1.0 with partial files. The large files continue there.
     earlier: Option<PathBuf>,
     begun: Once,
+    room_made: Once,
     partials: TreePartialFiles,
     state: Mutex<StagingState>,
 }
@@ -125,6 +127,7 @@ impl StagingArea {
             random: rand::random(),
             earlier: None,
             begun: Once::new(),
+            room_made: Once::new(),
             state: Mutex::default(),
         }
     }
@@ -311,37 +314,9 @@ impl StagingArea {
         self.partials.is_in_use(&self.absolute(path.parent().unwrap_or(path)), &name)
     }
 
-    /// Returns the content of `dir`, if that is only the staging directories that interrupted
-    /// transfers of this user have left. Any other hidden file can belong to a running transfer.
-    pub(crate) fn only_leftovers_in(&self, dir: &Path) -> Option<Vec<PathBuf>> {
-        let user = staging_name();
-        let mut leftovers = Vec::new();
-        for name in self.base.list(dir).ok()? {
-            let path = dir.join(&name);
-            let suffix = name.as_bytes().strip_prefix(user.as_bytes());
-            if !matches!(suffix, Some([] | [b'-', ..])) || !self.is_abandoned(dir, &path) {
-                return None;
-            }
-            leftovers.push(path);
-        }
-        Some(leftovers)
-    }
-
-    /// Returns whether no running transfer uses this staging directory of `dir`.
-    fn is_abandoned(&self, dir: &Path, staging: &Path) -> bool {
-        if is_locked(&*self.base, dir) || is_locked(&*self.base, staging) {
-            return false;
-        }
-        let Ok(mut names) = self.base.list(staging) else { return false };
-        !names.any(|name| self.is_in_use(&staging.join(name)))
-    }
-
-    /// Removes a directory that is empty, or has [only leftovers](Self::only_leftovers_in).
-    pub(crate) fn remove_unused_dir(&self, dir: &Path) -> io::Result<()> {
-        for staging in self.only_leftovers_in(dir).unwrap_or_default() {
-            remove_hidden_dir(&*self.base, &staging)?;
-        }
-        self.base.remove_dir(dir)
+    /// Returns `None` unless `dir` is empty, or has only abandoned staging directories.
+    pub(crate) fn unused_dir<'a>(&'a self, dir: &'a Path) -> Option<UnusedDir<'a>> {
+        UnusedDir::inspect(&*self.base, dir, &|path| self.is_in_use(path))
     }
 
     /// Creates the staging directory for a large file. Returns its absolute path.

@@ -14,6 +14,7 @@ use crate::directory::receiver::apply::removal::EntryRemover;
 use crate::directory::receiver::disk::ReceiverDisk;
 use crate::directory::receiver::failure::EntryFailure;
 use crate::directory::receiver::unlisted::UnlistedPaths;
+use crate::receiver::partial::unused_dir::UnusedDir;
 use crate::{FailureCode, TransferError};
 
 /// Maximum number of entries that one call on a blocking thread removes.
@@ -65,7 +66,9 @@ impl TreeReceiver<'_> {
         let (empty, dirs): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|dir| dir.is_empty);
         for ReplacedDir { path, .. } in empty {
             // If the directory stays, the rename fails and reports the entry.
-            let remove = move |disk: &mut ReceiverDisk| disk.root.staging.remove_unused_dir(&path);
+            let remove = move |disk: &mut ReceiverDisk| {
+                disk.root.staging.unused_dir(&path).map_or(Ok(()), UnusedDir::remove)
+            };
             if let Err(e) = self.with_disk(remove).await {
                 tracing::debug!("cannot remove a directory that an entry replaces: {e}");
             }
