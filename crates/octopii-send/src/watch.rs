@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::pin::pin;
 
 use futures_util::future::try_join_all;
@@ -43,9 +44,6 @@ pub(crate) async fn run(
 }
 
 /// Starts a watch for each group of hosts whose logins end at about the same time.
-///
-/// A login that fails before the first watch starts is probably a mistake, and ends the command. A
-/// later one is repeated for ever, unless the host has answered and refused it.
 async fn watch_hosts(
     job: SendJob<'_>,
     session: &Session,
@@ -53,34 +51,54 @@ async fn watch_hosts(
 ) -> Result<(), Error> {
     let hosts = session.hosts();
     let grouper = DestinationGrouper::new(hosts.len());
-    let absent = Cell::new(0);
-    let watch_host = async |(at, host): (usize, &RemoteHost)| {
-        let addr = loop {
-            match host.first_login().await {
-                Ok(addr) => break addr,
-                Err(error) if has_started.get() && error.is_silence() => host.restore().await,
-                Err(error) if has_started.get() => return Err(Error::failed(error)),
-                Err(_) => {
-                    absent.set(absent.get() + 1);
-                    grouper.leave(at);
-                    return Ok(());
-                }
-            };
+    let watches = HostWatches { job, hosts, grouper, absent: Cell::new(0), has_started };
+    try_join_all((0..hosts.len()).map(|at| watches.serve(at))).await?;
+    Ok(session.first_logins().await?)
+}
+
+struct HostWatches<'a> {
+    job: SendJob<'a>,
+    hosts: &'a [RemoteHost],
+    grouper: DestinationGrouper<(String, Address)>,
+    /// Number of logins that have failed before the first watch.
+    absent: Cell<usize>,
+    has_started: &'a Cell<bool>,
+}
+
+impl HostWatches<'_> {
+    /// Adds the host `at` to a group. One host of each group runs its watch.
+    async fn serve(&self, at: usize) -> Result<(), Error> {
+        let host = &self.hosts[at];
+        let Some(addr) = self.log_in(host).await? else {
+            self.absent.set(self.absent.get() + 1);
+            self.grouper.leave(at);
+            return Ok(());
         };
 
         let peer = (host.target().to_string(), addr.into());
-        let Some(peers) = grouper.join(at, 0, peer).await else { return Ok(()) };
-        if absent.get() > 0 {
-            let absent = describe_absent(absent.get(), hosts.len());
+        let Some(peers) = self.grouper.join(at, 0, peer).await else { return Ok(()) };
+        if self.absent.get() > 0 {
+            let absent = describe_absent(self.absent.get(), self.hosts.len());
             let message = format!("{absent}, and --watch starts only if every host is ready");
             return Err(Error::failed(message));
         }
 
-        has_started.set(true);
-        watch_peers(job, &peers).await
-    };
-    try_join_all(hosts.iter().enumerate().map(watch_host)).await?;
-    Ok(session.first_logins().await?)
+        self.has_started.set(true);
+        watch_peers(self.job, &peers).await
+    }
+
+    /// Returns `None` if the login fails before the first watch starts, which is probably a
+    /// mistake. Repeats a later login for ever, unless the host has answered and refused it.
+    async fn log_in(&self, host: &RemoteHost) -> Result<Option<SocketAddr>, Error> {
+        loop {
+            match host.first_login().await {
+                Ok(addr) => return Ok(Some(addr)),
+                Err(_) if !self.has_started.get() => return Ok(None),
+                Err(error) if error.is_silence() => host.restore().await,
+                Err(error) => return Err(Error::failed(error)),
+            };
+        }
+    }
 }
 
 fn warn_of_unreached(job: SendJob<'_>, hosts: &[RemoteHost]) {

@@ -4,7 +4,6 @@ pub(crate) mod from;
 mod printer;
 mod release;
 mod summary;
-mod to_all;
 
 use futures_util::FutureExt;
 use octopii_send::internal::{Destinations, JobError, SendJob, SourceHostResumption};
@@ -12,7 +11,7 @@ use octopii_ssh::internal::StopSignal;
 
 use self::printer::EventPrinter;
 use crate::context::CommandContext;
-use crate::delivery::{Delivery, Route};
+use crate::delivery::{Delivery, Route, to_all};
 use crate::exit::Failure;
 use crate::plan::{Plan, PushContent, surprises};
 use crate::ticket;

@@ -20,7 +20,7 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Replaces the nodes in the route of the plan with the members of their cluster, and opens the
 /// route.
-pub(super) async fn open(
+pub(crate) async fn open(
     cx: &mut CommandContext,
     plan: &mut Plan<PushContent>,
 ) -> Result<Delivery, Failure> {
