@@ -5,6 +5,7 @@ pub(crate) mod commands;
 pub(crate) mod failover;
 mod feed;
 mod long_reads;
+pub(crate) mod member_connections;
 mod membership;
 mod other_members;
 mod pinned_cluster;
@@ -30,7 +31,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::failover::RetryRule;
-pub use self::failover::deny_if_revoked;
+pub use self::member_connections::deny_if_revoked;
 use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::service::QUERY;
 use crate::service::renewals::LeaseRenewalBatcher;

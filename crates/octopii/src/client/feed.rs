@@ -10,8 +10,9 @@ use octopii_raft::internal::watch::{Feed, FeedSource, Request, Subscriber, Updat
 use octopii_rpc::Status;
 use octopii_transport::Address;
 
-use super::failover::{RetryRule, deny_if_revoked};
+use super::failover::RetryRule;
 use super::long_reads::LONG_READ_TIMEOUT;
+use super::member_connections::deny_if_revoked;
 use super::{Client, no_answer};
 use crate::service::ECHO;
 use crate::service::streams::FEED;

@@ -9,7 +9,8 @@ use octopii_rpc::{Code, Status};
 use octopii_transport::{Address, Connection};
 
 use super::Client;
-use super::failover::{LATE, MemberConnections};
+use super::failover::LATE;
+use super::member_connections::MemberConnections;
 use crate::service::streams::{LongRead, Part};
 
 /// Time limit for all parts of a list or a backup.

@@ -9,7 +9,8 @@ use octopii_rpc::{Code, Status};
 use tokio::time::Instant;
 
 use super::Client;
-use super::failover::{RetryRule, deny_if_revoked};
+use super::failover::RetryRule;
+use super::member_connections::deny_if_revoked;
 use crate::service::CHECK_STORE;
 use crate::service::renewals::RENEW;
 use crate::service::streams::WATCH;
