@@ -1,0 +1,148 @@
+//! Backups, restores and recoveries of a state that has diverged or is in dispute.
+
+use std::time::Duration;
+
+use octopii::internal::{BackupMark, restored_mark};
+use octopii::metrics::EventKind;
+use octopii::raft::{Recovery, restore};
+use octopii::{Config, testing};
+use octopii_testkit::{eventually, simulated};
+use tokio::time::sleep;
+
+use super::fixture::Program::{New, Old};
+use super::fixture::{
+    Cluster, Storage, ann, has_event, has_event_with, is_diverged, try_start, until_diverged,
+};
+
+#[simulated]
+async fn backup_of_a_diverged_state_says_so_until_its_restore() {
+    let cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    for (at, is_diverged) in [(0, false), (2, true)] {
+        assert_eq!(cluster.nodes[at].backup().await.unwrap().is_diverged(), is_diverged);
+        assert_eq!(cluster.operator(&[at]).backup().await.unwrap().is_diverged(), is_diverged);
+
+        let dir = tempfile::tempdir().unwrap();
+        restore(dir.path(), &mut &cluster.backup_through(&[at]).await[..]).unwrap();
+        let mark = if is_diverged { BackupMark::Diverged } else { BackupMark::Unmarked };
+        assert_eq!(restored_mark(dir.path()).unwrap(), Some(mark));
+    }
+
+    let in_memory = Cluster::with_diverged_third(Storage::Memory).await;
+    let dir = tempfile::tempdir().unwrap();
+    restore(dir.path(), &mut &in_memory.backup_through(&[2]).await[..]).unwrap();
+    assert_eq!(restored_mark(dir.path()).unwrap(), None);
+}
+
+#[simulated]
+async fn backup_without_a_quorum_does_not_blame_the_network() {
+    let cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    cluster.nodes[0].shutdown().await;
+    cluster.nodes[1].shutdown().await;
+    let client = cluster.operator_with(&[2], Duration::from_secs(3));
+    let error = client.backup().await.map(drop).unwrap_err();
+    assert!(error.message.contains("quorum"), "{error}");
+}
+
+#[simulated]
+async fn restore_and_recovery_know_of_a_dispute() {
+    let mut cluster = Cluster::start(Storage::Disk, &[New, Old], u64::MAX).await;
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    let backup = cluster.backup_through(&[1]).await;
+    let dir = tempfile::tempdir().unwrap();
+    restore(dir.path(), &mut &backup[..]).unwrap();
+    assert_eq!(restored_mark(dir.path()).unwrap(), Some(BackupMark::Disputed));
+    assert_eq!(cluster.ann_in_backup(&backup).await, "present");
+
+    for node in &cluster.nodes {
+        node.shutdown().await;
+    }
+    let recovery = Recovery::open(&cluster.configs[1].data_dir).unwrap();
+    assert!(recovery.survivor().is_disputed);
+    recovery.commit().unwrap();
+    cluster.restart(1, Old).await;
+    eventually("the end", async || !cluster.state_file(1, "disputed").exists()).await;
+}
+
+#[simulated]
+async fn diverged_survivor_can_be_recovered() {
+    let mut cluster = Cluster::start(Storage::Disk, &[New, Old, Old], u64::MAX).await;
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    until_diverged(&cluster.nodes[0]).await;
+    for node in &cluster.nodes {
+        node.shutdown().await;
+    }
+
+    // The operator has tried a repair first.
+    std::fs::write(cluster.state_file(0, "repair"), "").unwrap();
+    assert!(!Recovery::open(&cluster.configs[1].data_dir).unwrap().survivor().is_diverged);
+    let recovery = Recovery::open(&cluster.configs[0].data_dir).unwrap();
+    assert!(recovery.survivor().is_diverged);
+    recovery.commit().unwrap();
+    cluster.restart(0, New).await;
+    assert_eq!(ann(&cluster.nodes[0]).await, "absent");
+    assert!(has_event_with(&cluster.nodes[0], "a recovery has made its state that of the cluster"));
+    cluster.nodes[0].propose("+bob").await.unwrap();
+}
+
+/// A leader of an earlier release can make such a change.
+#[simulated]
+async fn only_voter_stays_diverged_until_a_recovery() {
+    let mut cluster = Cluster::start(Storage::Disk, &[New], u64::MAX).await;
+    cluster.nodes[0].shutdown().await;
+    std::fs::write(cluster.state_file(0, "diverged"), "1000000 1\n").unwrap();
+    cluster.restart(0, New).await;
+    sleep(Duration::from_secs(2)).await;
+    assert!(is_diverged(&cluster.nodes[0]).await);
+
+    cluster.nodes[0].shutdown().await;
+    Recovery::open(&cluster.configs[0].data_dir).unwrap().commit().unwrap();
+    cluster.restart(0, New).await;
+    assert_eq!(ann(&cluster.nodes[0]).await, "present");
+}
+
+/// Both procedures make the revision jump, which the log does not show to a new member.
+#[simulated]
+async fn restore_and_recovery_raise_no_alarm() {
+    for storage in [Storage::Disk, Storage::Memory] {
+        let cluster = Cluster::start(storage, &[New, New, New], u64::MAX).await;
+        cluster.outlast_the_log(0).await;
+        let backup = cluster.backup_through(&[0]).await;
+        for node in &cluster.nodes {
+            node.shutdown().await;
+        }
+
+        let restored = testing::configs(1);
+        restore(&restored[0].data_dir, &mut &backup[..]).unwrap();
+        grow_without_alarm(&restored[0], storage).await;
+
+        Recovery::open(&cluster.configs[0].data_dir).unwrap().commit().unwrap();
+        grow_without_alarm(&cluster.configs[0], storage).await;
+    }
+}
+
+/// Starts the only member of a cluster, adds two empty nodes, and writes through all three.
+async fn grow_without_alarm(first: &Config, storage: Storage) {
+    let mut nodes = vec![try_start(first, storage, New).await.unwrap()];
+    nodes[0].propose("+bob").await.unwrap();
+    let empty = testing::configs(5);
+    for config in &empty[3..] {
+        let mut config = config.clone();
+        config.identity = first.identity.clone();
+        config.members.clear();
+        let node = try_start(&config, storage, New).await.unwrap();
+        nodes[0].add_learner(node.node_id(), config.bind).await.unwrap();
+        assert_eq!(ann(&node).await, "present");
+        eventually("the promotion", async || nodes[0].promote_learner(node.node_id()).await).await;
+        nodes.push(node);
+    }
+
+    for node in &nodes {
+        node.propose("+eve").await.unwrap();
+    }
+    sleep(Duration::from_secs(2)).await;
+    for node in &nodes {
+        assert!(!has_event(node, EventKind::Diverged), "{:?}", node.monitor().events());
+        node.shutdown().await;
+    }
+}
