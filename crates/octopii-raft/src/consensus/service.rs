@@ -38,6 +38,7 @@ use crate::protocol::types::{LogId, TypeConfig, Vote};
 use crate::protocol::wire::{self, WireVote};
 use crate::released_text::cause;
 use crate::snapshot::received::ReceivedSnapshots;
+use crate::snapshot::segment::SegmentPosition;
 
 /// State that all request handlers share.
 pub(crate) struct MemberService {
@@ -288,27 +289,9 @@ impl MemberService {
             self.machine.discard(path).await;
             return Ok(newer);
         }
-        let mut sender = SenderState::Unsuspected;
-        if (segment.number == 0 || segment.is_last) && !self.machine.is_diverged() {
-            sender =
-                comparison::check_sender(&self.local, &self.network, context.peer.node_id).await;
-        }
-        if sender == SenderState::Disputed {
+        if let Err(refusal) = self.guard_own_state(context.peer.node_id, segment).await {
             self.machine.discard(path).await;
-            return Err(self.refuse_disputed_snapshot(context.peer.node_id));
-        }
-        // A member that has never differed must not stay behind for lack of space.
-        if sender == SenderState::Unverified
-            && let Err(error) = self.machine.save_backup().await
-        {
-            tracing::warn!("{error}");
-        }
-        if (self.machine.is_diverged() || sender == SenderState::Confirmed)
-            && let Err(error) = self.machine.save_backup().await
-        {
-            tracing::warn!("refused a received snapshot: {error}");
-            self.machine.discard(path).await;
-            return Err(Status::new(Code::Unavailable, error.to_string()));
+            return Err(refusal);
         }
         let installed = match self.machine.prepare_incoming(&meta, segment, &path).await {
             // Returns when the new state is durable. The core ignores the snapshot if this node has
@@ -326,6 +309,34 @@ impl MemberService {
         };
         self.machine.discard(path).await;
         installed
+    }
+
+    /// Keeps a snapshot of node `from` from destroying a state that may be the only good one.
+    /// Refuses the `segment` in a dispute, and otherwise saves a state that has differed.
+    async fn guard_own_state(&self, from: NodeId, segment: SegmentPosition) -> HandlerResult<()> {
+        // A refusal of the first segment avoids the transfer. The last one replaces the state.
+        let needs_check = (segment.number == 0 || segment.is_last) && !self.machine.is_diverged();
+        let sender = match needs_check {
+            true => comparison::check_sender(&self.local, &self.network, from).await,
+            false => SenderState::Unsuspected,
+        };
+        if sender == SenderState::Disputed {
+            return Err(self.refuse_disputed_snapshot(from));
+        }
+
+        // A member that has never differed must not stay behind for lack of space.
+        if sender == SenderState::Unverified
+            && let Err(error) = self.machine.save_backup().await
+        {
+            tracing::warn!("{error}");
+        }
+        if (self.machine.is_diverged() || sender == SenderState::Confirmed)
+            && let Err(error) = self.machine.save_backup().await
+        {
+            tracing::warn!("refused a received snapshot: {error}");
+            return Err(unavailable(error));
+        }
+        Ok(())
     }
 
     fn refuse_disputed_snapshot(&self, from: NodeId) -> Status {
