@@ -193,6 +193,17 @@ async fn member_that_differs_saves_its_state_once_a_majority_confirms_the_leader
     assert_eq!(cluster.ann_in_saved_state(2).await, "present");
 }
 
+/// Each attempt sends this state in full, because a state in memory has only one segment.
+#[simulated]
+async fn leader_pauses_after_a_refused_snapshot() {
+    let cluster = Cluster::with_refused_snapshot(Storage::Memory, [New, Old, Old]).await;
+    let sent = async || cluster.nodes[0].metrics().await.transfers.sent.completed;
+    let before = sent().await;
+    sleep(Duration::from_secs(70)).await;
+    let attempts = sent().await - before;
+    assert!((1..=4).contains(&attempts), "{attempts} attempts");
+}
+
 #[simulated]
 async fn member_that_has_refused_a_snapshot_catches_up_after_its_repair() {
     let mut cluster = Cluster::with_refused_snapshot(Storage::Disk, [New, Old, Old]).await;
@@ -213,6 +224,21 @@ async fn member_that_cannot_compare_saves_its_state_before_it_copies_a_disputed_
     cluster.until_first_writes().await;
     assert!(has_event_with(&cluster.nodes[2], "too far behind to compare itself"));
     assert_eq!(cluster.ann_in_saved_state(2).await, "present");
+}
+
+#[simulated]
+async fn member_that_cannot_compare_catches_up_although_its_backup_fails() {
+    let mut cluster = Cluster::with_third_behind_a_dispute(Old).await;
+    cluster.nodes[0].shutdown().await;
+    cluster.restart(2, Old).await;
+    // The backup cannot create its temporary file.
+    std::fs::create_dir(cluster.state_file(2, "diverged.tmp")).unwrap();
+
+    cluster.restart(0, New).await;
+    cluster.until_first_writes().await;
+    assert!(has_event_with(&cluster.nodes[2], "too far behind to compare itself"));
+    assert_eq!(ann(&cluster.nodes[2]).await, "absent");
+    assert!(cluster.saved_states(2).is_empty());
 }
 
 /// The third member was behind before the difference arose.

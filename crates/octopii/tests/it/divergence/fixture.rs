@@ -156,11 +156,16 @@ impl Cluster {
         self.configs[at].data_dir.join("state").join(name)
     }
 
-    /// Starts a new cluster from the only backup that a member has saved, and asks it for `ann`.
-    pub(super) async fn ann_in_saved_state(&self, at: usize) -> Bytes {
+    /// Returns the backups that a member has saved before another state replaced its own.
+    pub(super) fn saved_states(&self, at: usize) -> Vec<PathBuf> {
         let files = std::fs::read_dir(self.state_file(at, "")).unwrap();
         let paths = files.map(|file| file.unwrap().path());
-        let saved: Vec<_> = paths.filter(|it| it.extension() == Some("backup".as_ref())).collect();
+        paths.filter(|it| it.extension() == Some("backup".as_ref())).collect()
+    }
+
+    /// Starts a new cluster from the only backup that a member has saved, and asks it for `ann`.
+    pub(super) async fn ann_in_saved_state(&self, at: usize) -> Bytes {
+        let saved = self.saved_states(at);
         let [saved] = &saved[..] else { panic!("{saved:?}") };
         self.ann_in_backup(&std::fs::read(saved).unwrap()).await
     }
