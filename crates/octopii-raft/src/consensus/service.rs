@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
+use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,7 +35,7 @@ use crate::network::message::{
 };
 use crate::network::removal::RemovalDetector;
 use crate::network::segment_source::SegmentSource;
-use crate::protocol::types::{LogId, TypeConfig, Vote};
+use crate::protocol::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::protocol::wire::{self, WireVote};
 use crate::released_text::cause;
 use crate::snapshot::received::ReceivedSnapshots;
@@ -272,10 +273,10 @@ impl MemberService {
         request: message::InstallRequest,
     ) -> HandlerResult<WireVote> {
         let message::InstallRequest { vote, meta, digest, segment } = request;
+        let from = context.peer.node_id;
         self.local.check_vote(&context, &vote)?;
         let meta = meta.try_into().map_err(malformed)?;
-        let taking = self.received.take(&self.machine.executor, context.peer.node_id, digest);
-        let Some(path) = taking.await else {
+        let Some(path) = self.received.take(&self.machine.executor, from, digest).await else {
             return Err(Status::new(
                 Code::NotFound,
                 "cannot install the leader's snapshot, because this node has not received the \
@@ -283,32 +284,46 @@ impl MemberService {
                     .to_owned(),
             ));
         };
-        // A replaced leader must not interrupt the snapshot of its successor.
-        if let Some(newer) = self.read_index.vote().filter(|own| own.leader.term > vote.leader.term)
-        {
-            self.machine.discard(path).await;
-            return Ok(newer);
-        }
-        if let Err(refusal) = self.guard_own_state(context.peer.node_id, segment).await {
-            self.machine.discard(path).await;
-            return Err(refusal);
-        }
-        let installed = match self.machine.prepare_incoming(&meta, segment, &path).await {
-            // Returns when the new state is durable. The core ignores the snapshot if this node has
-            // caught up, or follows another leader.
-            Ok(snapshot) if segment.is_last => {
-                let installing =
-                    self.local.raft.install_full_snapshot(vote.into(), Snapshot { meta, snapshot });
-                muted(installing).await.map(|installed| installed.vote.into()).map_err(fatal)
-            }
-            Ok(_) => Ok(vote),
-            Err(error) => {
-                tracing::warn!(from = context.peer.node_id, "refused a received snapshot: {error}");
-                Err(Status::new(Code::Unavailable, format!("{error}: send another snapshot")))
-            }
-        };
+        let installed = self.install_segment(vote, meta, segment, &path).await;
         self.machine.discard(path).await;
         installed
+    }
+
+    /// Stages the file at `path`, and installs the snapshot after its last segment. `vote` is the
+    /// sender's. Returns the vote of this node.
+    async fn install_segment(
+        &self,
+        vote: WireVote,
+        meta: SnapshotMeta,
+        segment: SegmentPosition,
+        path: &Path,
+    ) -> HandlerResult<WireVote> {
+        let from = vote.leader.node;
+        // A replaced leader must not interrupt the snapshot of its successor.
+        let newer_vote = || self.read_index.vote().filter(|own| own.leader.term > vote.leader.term);
+        if let Some(newer) = newer_vote() {
+            return Ok(newer);
+        }
+        self.guard_own_state(from, segment).await?;
+        // If the sender has died, the guard waits for longer than an election takes.
+        if let Some(newer) = newer_vote() {
+            return Ok(newer);
+        }
+
+        let snapshot = self.machine.prepare_incoming(&meta, segment, path).await;
+        let snapshot = snapshot.map_err(|error| {
+            tracing::warn!(from, "refused a received snapshot: {error}");
+            Status::new(Code::Unavailable, format!("{error}: send another snapshot"))
+        })?;
+        if !segment.is_last {
+            return Ok(vote);
+        }
+
+        // Returns when the new state is durable. The core ignores the snapshot if this node has
+        // caught up, or follows another leader.
+        let installing =
+            self.local.raft.install_full_snapshot(vote.into(), Snapshot { meta, snapshot });
+        muted(installing).await.map(|installed| installed.vote.into()).map_err(fatal)
     }
 
     /// Keeps a snapshot of node `from` from destroying a state that may be the only good one.
