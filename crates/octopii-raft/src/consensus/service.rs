@@ -304,7 +304,7 @@ impl MemberService {
         if let Some(newer) = newer_vote() {
             return Ok(newer);
         }
-        self.guard_own_state(from, segment).await?;
+        let sender = self.guard_own_state(from, segment).await?;
         // If the sender has died, the guard waits for longer than an election takes.
         if let Some(newer) = newer_vote() {
             return Ok(newer);
@@ -319,6 +319,14 @@ impl MemberService {
             return Ok(vote);
         }
 
+        // A member that has never differed must not stay behind for lack of space. So its backup
+        // may fail, and gets only the space that the complete snapshot has left.
+        if sender == SenderState::Unverified
+            && let Err(error) = self.machine.save_backup().await
+        {
+            tracing::warn!("{error}");
+        }
+
         // Returns when the new state is durable. The core ignores the snapshot if this node has
         // caught up, or follows another leader.
         let installing =
@@ -328,7 +336,11 @@ impl MemberService {
 
     /// Keeps a snapshot of node `from` from destroying a state that may be the only good one.
     /// Refuses the `segment` in a dispute, and otherwise saves a state that has differed.
-    async fn guard_own_state(&self, from: NodeId, segment: SegmentPosition) -> HandlerResult<()> {
+    async fn guard_own_state(
+        &self,
+        from: NodeId,
+        segment: SegmentPosition,
+    ) -> HandlerResult<SenderState> {
         // A refusal of the first segment avoids the transfer. The last one replaces the state.
         let needs_check = (segment.number == 0 || segment.is_last) && !self.machine.is_diverged();
         let sender = match needs_check {
@@ -339,19 +351,13 @@ impl MemberService {
             return Err(self.refuse_disputed_snapshot(from));
         }
 
-        // A member that has never differed must not stay behind for lack of space.
-        if sender == SenderState::Unverified
-            && let Err(error) = self.machine.save_backup().await
-        {
-            tracing::warn!("{error}");
-        }
         if (self.machine.is_diverged() || sender == SenderState::Confirmed)
             && let Err(error) = self.machine.save_backup().await
         {
             tracing::warn!("refused a received snapshot: {error}");
             return Err(unavailable(error));
         }
-        Ok(())
+        Ok(sender)
     }
 
     fn refuse_disputed_snapshot(&self, from: NodeId) -> Status {

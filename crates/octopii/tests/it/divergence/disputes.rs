@@ -226,6 +226,22 @@ async fn member_that_cannot_compare_saves_its_state_before_it_copies_a_disputed_
     assert_eq!(cluster.ann_in_saved_state(2).await, "present");
 }
 
+/// An earlier backup could take the disk space that the snapshot needs.
+#[simulated]
+async fn member_that_cannot_compare_saves_its_state_only_after_the_last_segment() {
+    let mut cluster = Cluster::with_third_behind_a_dispute(Old).await;
+    cluster.configs[0].raft.snapshot_rate = 100;
+    cluster.restart(0, New).await;
+    cluster.restart(2, Old).await;
+    let third = &cluster.nodes[2];
+    eventually("the warning", async || has_event_with(third, "too far behind to compare")).await;
+    sleep(Duration::from_secs(1)).await;
+    assert!(cluster.saved_states(2).is_empty());
+
+    cluster.until_first_writes().await;
+    assert_eq!(cluster.ann_in_saved_state(2).await, "present");
+}
+
 #[simulated]
 async fn member_that_cannot_compare_catches_up_although_its_backup_fails() {
     let mut cluster = Cluster::with_third_behind_a_dispute(Old).await;
