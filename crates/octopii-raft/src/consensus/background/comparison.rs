@@ -100,7 +100,10 @@ pub(crate) async fn check_sender(
     id: NodeId,
 ) -> SenderState {
     let (Some(member), Some(own)) = (local.member(id), network.latest_sample()) else {
-        return SenderState::Unsuspected;
+        // This node has no address to ask. But the sender has become a voter since this node fell
+        // behind, and the voters do not change in a dispute.
+        let has_differed = network.machine.is_disputed();
+        return if has_differed { SenderState::Confirmed } else { SenderState::Unsuspected };
     };
     let sample = ask(network, id, &member, own).await.unwrap_or_else(|status| {
         tracing::debug!("cannot compare revisions with node {id}: {status}");

@@ -193,6 +193,31 @@ async fn member_that_differs_saves_its_state_once_a_majority_confirms_the_leader
     assert_eq!(cluster.ann_in_saved_state(2).await, "present");
 }
 
+/// The leader has joined while the third member was down, so that member cannot call it.
+#[simulated]
+async fn member_that_differs_saves_its_state_before_it_copies_an_unknown_leader() {
+    let mut cluster = Cluster::with_refused_snapshot(Storage::Disk, [New, New, Old]).await;
+    eventually("the marker", async || cluster.state_file(2, "disputed").exists()).await;
+    cluster.nodes[2].shutdown().await;
+    // After their restarts, the others can no longer outvote the third member.
+    cluster.restart(0, New).await;
+    cluster.restart(1, New).await;
+
+    let empty = testing::configs(4);
+    let mut config = empty[3].clone();
+    config.identity = cluster.configs[0].identity.clone();
+    config.members.clear();
+    let fourth = try_start(&config, Storage::Disk, New).await.unwrap();
+    cluster.until_first_writes().await;
+    cluster.nodes[0].add_learner(4, config.bind).await.unwrap();
+    eventually("the promotion", async || cluster.nodes[0].promote_learner(4).await).await;
+    lead(&fourth).await;
+
+    cluster.restart(2, Old).await;
+    assert_eq!(ann(&cluster.nodes[2]).await, "absent");
+    assert_eq!(cluster.ann_in_saved_state(2).await, "present");
+}
+
 /// Each attempt sends this state in full, because a state in memory has only one segment.
 #[simulated]
 async fn leader_pauses_after_a_refused_snapshot() {
