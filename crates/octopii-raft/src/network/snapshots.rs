@@ -37,7 +37,8 @@ pub(super) const MAX_SEGMENT: u64 = 64 << 20;
 /// store.
 const SHORT_SEGMENT: u64 = 2 << 20;
 
-/// Pause after a member has refused a snapshot in a dispute. Each attempt costs a segment.
+/// Pause after a member has refused a snapshot in a dispute. Each attempt sends a segment, or the
+/// whole state if that is in memory.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(20);
 
 type Snapshot = openraft::Snapshot<LeaderId, Membership, SnapshotData>;
