@@ -40,8 +40,8 @@ impl ClusterStatus {
         Ok(Self { answers, members })
     }
 
-    /// Like [`query`](Self::query), but has only the answer of the leader if one is found at once.
-    /// A member that is down then causes no delay.
+    /// Like [`query`](Self::query), but returns only the leader's answer if the leader is found
+    /// quickly. A member that is down then causes no delay.
     pub(crate) async fn query_leader(client: &Client) -> Result<Self, Failure> {
         let searches = client.nodes().iter().map(|addr| find_leader(client, addr).boxed_local());
         let mut found = searches.collect::<FuturesUnordered<_>>().filter_map(std::future::ready);

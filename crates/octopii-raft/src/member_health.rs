@@ -84,7 +84,7 @@ impl MemberHealth {
     /// Returns whether a change to `voters` keeps a state that the others can be repaired from.
     pub fn keeps_good_state(&self, voters: &BTreeSet<NodeId>) -> bool {
         let current: BTreeSet<_> = self.voters.iter().flatten().copied().collect();
-        // Any change could decide the dispute, or remove the voter that can.
+        // Any change of the voters could tip the dispute, or remove the voter that would decide it.
         if !self.disputed.is_empty() && current != *voters {
             return false;
         }

@@ -79,7 +79,7 @@ impl Cluster {
     }
 }
 
-/// A state machine without a state, which lets a function apply each command.
+/// A stateless state machine that calls a function for each command.
 #[derive(Clone)]
 struct Program(Arc<dyn Fn() -> Result<(), Rejected> + Send + Sync>);
 

@@ -81,7 +81,8 @@ impl SharedMachine {
         self.is_disputed.load(Ordering::Relaxed)
     }
 
-    /// Stores that durably, because a recovery must warn of it, and a restart decides nothing.
+    /// Sets or clears the dispute, and stores it durably. A restart must not end a dispute, and a
+    /// recovery must warn of it.
     pub(crate) async fn set_disputed(&self, is_disputed: bool) {
         if self.is_disputed.swap(is_disputed, Ordering::Relaxed) == is_disputed {
             return;

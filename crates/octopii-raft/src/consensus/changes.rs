@@ -62,9 +62,9 @@ impl Consensus {
         self.change(MembershipChange::Remove { id }).await
     }
 
-    /// Asks the leader to transfer its leadership to the voter `to`, which must work, and whose
-    /// state must be neither damaged nor in doubt. Returns before the election;
-    /// [`status`](Self::status) shows the result.
+    /// Asks the leader to transfer its leadership to the voter `to`. The leader refuses if that
+    /// voter is down, behind or damaged, or differs from the other members. Returns before the
+    /// election; [`status`](Self::status) shows the result.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ConsensusError> {
         self.change(MembershipChange::TransferLeader { to }).await
     }

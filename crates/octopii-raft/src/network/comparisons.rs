@@ -12,13 +12,13 @@ use crate::network::message::{self, RevisionSample};
 use crate::protocol::member::Member;
 
 impl MemberNetwork {
-    /// Returns whether no majority has decided a difference of this node. Unlike the marker, this
-    /// includes a difference that was found a moment ago.
+    /// Returns whether this node differs from a member, and no majority has decided between them.
+    /// Unlike the marker on disk, this includes a difference that was found a moment ago.
     pub(crate) fn is_disputed(&self) -> bool {
         self.machine.is_disputed() || self.differences.has_undecided()
     }
 
-    /// Returns the other members that have diverged, also those that do not know it yet.
+    /// Returns the other members that have diverged, even if they do not know it yet.
     pub(crate) fn diverged_members(&self) -> BTreeSet<NodeId> {
         let mut diverged = self.differences.diverged();
         if !self.machine.is_diverged() {

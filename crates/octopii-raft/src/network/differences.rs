@@ -93,14 +93,15 @@ impl RevisionDifferences {
     /// Records that a majority of the voters has agreed with the sample `own`.
     pub(crate) fn record_majority(&self, own: RevisionSample) {
         let mut members = self.members.lock();
-        // The majority says nothing for a state that a snapshot has replaced.
+        // Forget the differences of an earlier state of this node, which a snapshot has replaced.
+        // The majority has confirmed only the current state.
         members.retain(|_, mismatch| mismatch.own.epoch == own.epoch);
         for mismatch in members.values_mut() {
             mismatch.is_decided |= mismatch.since <= own.index;
         }
     }
 
-    /// Returns the members against which a majority has decided. They may not know it.
+    /// Returns the members that a majority has outvoted. They may not know it yet.
     pub(crate) fn outvoted(&self) -> BTreeSet<NodeId> {
         self.members.lock().iter().filter(|(_, it)| it.is_decided).map(|(id, _)| *id).collect()
     }

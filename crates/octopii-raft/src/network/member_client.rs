@@ -84,8 +84,8 @@ pub(crate) struct MemberNetwork {
     /// Has one receiver for each snapshot in transit. The value is the time at which the latest one
     /// was installed.
     pub(crate) snapshots_in_transit: watch::Sender<Option<Instant>>,
-    /// The entry that no new voter had applied when a change was last refused for that, and the
-    /// time of that refusal.
+    /// Log index and time of the latest change that was refused because no new voter had applied
+    /// that entry. A retry compares the revisions at the same index.
     pub(crate) unconfirmed_entry: Arc<parking_lot::Mutex<Option<(u64, Instant)>>>,
     /// The latest time at which damage has kept this node from sending a snapshot.
     pub(crate) snapshot_damaged_at: Arc<parking_lot::Mutex<Option<Instant>>>,

@@ -29,7 +29,7 @@ pub(crate) fn record_path(dir: &Path) -> PathBuf {
 /// What a node knew about its state when it made a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackupMark {
-    /// The node knew of no difference that speaks against its state.
+    /// The node had not diverged, and was not in a dispute.
     Unmarked,
     /// The node differed from another member, and no majority had decided between them.
     Disputed,
@@ -38,7 +38,7 @@ pub enum BackupMark {
 }
 
 impl BackupMark {
-    /// Returns the key of the last entry in such a backup.
+    /// Returns the key of the last entry in a backup with this mark.
     pub(crate) fn key(self) -> Option<Bytes> {
         let name: &[u8] = match self {
             Self::Unmarked => return None,

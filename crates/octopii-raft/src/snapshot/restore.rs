@@ -26,7 +26,7 @@ pub(crate) fn divergence_marker(state_dir: &Path) -> PathBuf {
     state_dir.join("diverged")
 }
 
-/// Returns the file that exists while no majority has decided a difference from another member.
+/// Returns the path of the marker that exists while this node is in a dispute.
 pub(crate) fn dispute_marker(state_dir: &Path) -> PathBuf {
     state_dir.join("disputed")
 }
@@ -96,7 +96,7 @@ pub fn stage_backup(
 }
 
 /// Returns the mark of the backup that [`stage_backup`] has put into `state_dir`. Returns `None`
-/// for a state machine in memory, whose backup has no place for a mark.
+/// for a state machine in memory, because its backup format has no mark.
 pub fn staged_backup_mark(
     vfs: &dyn Vfs,
     state_dir: &Path,

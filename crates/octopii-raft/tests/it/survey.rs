@@ -51,7 +51,7 @@ async fn stopped_consensus_does_not_count_although_its_node_answers() {
     assert_eq!(nodes[0].consensus.survey().await.unwrap().standing.may_fail(), None);
 }
 
-/// Starts three voters whose stores have files.
+/// Starts three voters, each with files in its store.
 pub(crate) async fn cluster_with_files(config: RaftConfig) -> (Cluster, Vec<Node>) {
     let config = RaftConfig { history_bytes: 0, ..config };
     let (cluster, nodes) = Cluster::with_real_files(config).start_three().await;

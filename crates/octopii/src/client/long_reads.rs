@@ -127,7 +127,8 @@ impl Client {
     }
 }
 
-/// Returns the error for a node that has accepted the connection, so the network is not at fault.
+/// Returns the error for a read that `node` has not begun in time. The node has accepted the
+/// connection, so the error does not blame the network.
 fn not_begun(node: &Address) -> Status {
     let message = format!("no answer from {node} in time{LATE}");
     Status::new(Code::Unavailable, message).nested()

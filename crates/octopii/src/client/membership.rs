@@ -17,7 +17,7 @@ use crate::service::{FORCE_REMOVAL, MEMBER, MembershipChange, NodeStatus, STATUS
 /// Longest search for a member with a quorum, before a request that goes to one node only.
 const QUORUM_SEARCH: Duration = Duration::from_secs(10);
 
-/// Pause between two looks at members that catch up.
+/// Interval at which the client polls members that are catching up.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Message of a change that has timed out, after a search for a quorum had failed.
@@ -115,11 +115,12 @@ impl Client {
             let Some(delay) = ChangeDelay::of(&refusal) else { return Err(refusal) };
             let attempt_time = match delay {
                 ChangeDelay::Unconfirmed if rule == IfUnconfirmed::Fail => return Err(refusal),
-                // Only another attempt can tell, and its refusal would take as long.
+                // The client cannot poll for this, so it must retry. Allow as much time as the
+                // refused attempt took.
                 ChangeDelay::Unconfirmed => PAUSE + (self.executor().now() - begun),
                 ChangeDelay::LearnerBehind => PAUSE,
                 ChangeDelay::MissingCopies if learner.is_some() => PAUSE,
-                // The voters of a removal have had their time to copy.
+                // A removal adds no voter, and the remaining voters have had time to copy.
                 ChangeDelay::MissingCopies => return Err(refusal),
             };
             if reported.replace(delay) != Some(delay) {
@@ -136,8 +137,8 @@ impl Client {
         }
     }
 
-    /// Pauses, and waits until the `learner` has stored the log. Returns whether the `attempt_time`
-    /// is then left before `end`.
+    /// Pauses, and waits until the `learner` has stored the log. Returns whether at least
+    /// `attempt_time` then remains before `end`.
     async fn wait_for_attempt(
         &self,
         learner: Option<NodeId>,
@@ -165,7 +166,7 @@ impl Client {
             Ok(Survey { standing, .. }) => {
                 standing.running.contains(&id) && !standing.behind.contains(&id)
             }
-            // With a node of an earlier release, only another attempt can tell.
+            // A node of an earlier release does not report the progress, so retry the change.
             Err(status) => status.code == Code::Unimplemented,
         }
     }

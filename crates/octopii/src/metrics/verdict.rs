@@ -144,7 +144,8 @@ impl Verdict {
         standing.add_diverged(&consistency.diverged);
         standing.disputed = consistency.disputed();
         let mut causes = OutageCauses::new(reports, &revoked, &standing);
-        // A node without consensus refuses the calls of members too, but tells its status.
+        // A node without consensus also refuses the calls of members. But it answers a status
+        // request, so it is not starting.
         causes.starting.retain(|id| statuses.iter().all(|node| node.node_id != *id));
         standing.behind.extend(causes.hung_disks.keys().filter(|id| is_member(id)));
         // The leader cannot know whether reads work.

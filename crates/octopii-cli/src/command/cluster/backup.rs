@@ -191,7 +191,7 @@ async fn copy(
 }
 
 /// Warns if members differ and no majority has decided between them, and returns whether they do.
-/// Returns `None` if no member tells, which must not prevent a backup.
+/// Returns `None` if no member sends a report. The backup then continues.
 async fn warn_of_dispute(client: &Client) -> Option<bool> {
     // Each member compares itself with the leader, so the leader knows of every difference.
     let cluster = ClusterStatus::query_leader(client).await;

@@ -14,7 +14,7 @@ use crate::members::ClusterStatus;
 use crate::output::Output;
 use crate::output::log::ADVICE;
 
-/// Pause between two looks at a diverged member.
+/// Interval at which the command polls a diverged member.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Removes the member `old`, and gives its vote to a `successor`. Names what the cluster loses.

@@ -7,7 +7,8 @@
 //! sends nothing. While a node knows of a difference, it compares itself with all members. If a
 //! majority of the voters agrees on another revision, the node has *diverged*, and stops answering
 //! from its state. Until a majority has decided, the state is *disputed*, and the node refuses
-//! snapshots of a member that differs: it would lose its state, and then vote for the other one.
+//! snapshots from a member that differs. Otherwise, the node would lose its own state, and count as
+//! a vote for the sender's state.
 //!
 //! Equal revisions hide a command that all members have skipped. They also hide that two members
 //! have skipped equally many different commands, unless one member was outvoted in between.
@@ -84,11 +85,13 @@ pub(crate) async fn answer(
 pub(crate) enum SenderState {
     /// No difference is known.
     Unsuspected,
-    /// It differs, and no majority has decided for it.
+    /// The sender may differ from this node, and no majority has confirmed the sender's state.
     Disputed,
-    /// It may have differed, but reports no dispute. A node of 0.1.5 never reports one.
+    /// The sender may differ from this node, but reports no dispute, or cannot be asked. A node of
+    /// 0.1.5 never reports a dispute.
     Confirmed,
-    /// It is in a dispute with another member, and this node cannot compare itself.
+    /// The sender is in a dispute with another member, and this node is too far behind for a
+    /// comparison.
     Unverified,
 }
 
@@ -114,9 +117,10 @@ pub(crate) async fn check_sender(
         return SenderState::Unsuspected;
     }
 
-    // After a restart, this node knows that it has differed, but not from whom.
+    // The marker on disk survives a restart, but does not name the member that differed.
     let may_differ = differs || network.machine.is_disputed();
-    // Only the sender can tell: the others may have forgotten the entries that this node has.
+    // Ask the sender for the decision. The other members may no longer remember their revisions at
+    // this node's last entry.
     match network.call(id, &member, message::IS_DISPUTED, (), network.check_time()).await {
         Ok(true) if may_differ => SenderState::Disputed,
         Ok(true) => {

@@ -329,7 +329,7 @@ impl LeaderOperations {
     }
 
     /// Like [`transfer`](Self::transfer), but refuses a voter with a bad state. An automatic
-    /// handover does not, because it must be able to leave a leader that is worse.
+    /// handover skips this check, because the leader's own state can be worse.
     async fn transfer_on_request(&self, to: NodeId, deadline: Instant) -> AttemptResult<()> {
         if to != self.local.node_id
             && let Err(fault) = check_next_leader(&self.local, &self.network, to, deadline).await

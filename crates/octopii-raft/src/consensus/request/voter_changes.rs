@@ -153,8 +153,8 @@ impl LeaderOperations {
         self.commit_change(ChangeMembers::ReplaceAllVoters(voters), false).await
     }
 
-    /// Checks that the cluster would work with `voters`, that the one that is `added` works, and
-    /// that no release needs the one that is `removed`.
+    /// Checks that the cluster would work with `voters`, that the `added` member works, and that no
+    /// release needs the `removed` member.
     async fn check_new_voters(
         &self,
         voters: &BTreeSet<NodeId>,
@@ -232,7 +232,7 @@ impl LeaderOperations {
         {
             match self.network.call(id, member, message::KEEP_STATE, voters, limit).await {
                 Ok(()) => {}
-                // An earlier release does so by itself, once it is the only voter.
+                // A node of an earlier release answers again by itself, once it is the only voter.
                 Err(status) if status.code == Code::Unimplemented => {}
                 Err(status) => {
                     return Err(AttemptResult::Failed(format!(

@@ -21,7 +21,7 @@ use crate::protocol::wire::WireVote;
 /// Pause between two requests to a member.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Time after a refusal within which a change counts as the next attempt of the same client.
+/// A change that arrives within this time after a refusal counts as a retry of the same client.
 const RETRY_TIME: Duration = Duration::from_secs(10);
 
 /// Why the voters cannot change now. The texts say what is wrong with the members.
@@ -121,7 +121,8 @@ pub(super) async fn check_change(
     }
 
     // A member that was starting or slow during the comparison can have diverged unnoticed.
-    // The attempts share their entry too, because a voter can lag by more than one attempt.
+    // Retries compare at the entry of the first attempt, because a voter can need several attempts
+    // to apply that entry.
     let earlier = network.unconfirmed_entry.lock().take();
     let earlier = earlier.filter(|(_, at)| begun.saturating_duration_since(*at) < RETRY_TIME);
     let own = earlier.and_then(|(index, _)| network.sample_at(index)).or(own);
@@ -156,12 +157,12 @@ pub(super) async fn check_next_leader(
     let mut standing = MemberHealth::default();
     match is_damaged {
         Ok(is_damaged) => standing.damaged.extend(is_damaged.then_some(id)),
-        // The transfer refuses a member that is silent. An earlier release does not tell.
+        // The transfer itself refuses a silent member. An earlier release lacks this method.
         Err(status) => tracing::debug!("node {id} has not said whether it is damaged: {status}"),
     }
     enter_differences(&mut standing, local, network, &agreeing);
-    // A member with the state of this leader changes nothing. And if this leader has diverged, a
-    // difference speaks for the member.
+    // A dispute is no obstacle if the member has the same state as this leader. If this leader has
+    // diverged, a good member is expected to differ from it.
     if agreeing.contains(&id) || network.machine.is_diverged() {
         standing.disputed.clear();
     }
@@ -218,7 +219,7 @@ async fn survey_stores(local: &LocalNode, network: &MemberNetwork, end: Instant)
 }
 
 /// Compares the sample `own` of this leader with `members` now, because the comparison in the
-/// background can lag. Returns the leader, and those that have its state.
+/// background can lag. Returns the leader, plus the members that have the same state.
 async fn find_agreeing(
     local: &LocalNode,
     network: &MemberNetwork,

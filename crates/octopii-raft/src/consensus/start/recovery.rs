@@ -147,7 +147,8 @@ impl SnapshotRecovery {
         }
     }
 
-    /// Returns `false` if the member does not tell, as in an earlier release.
+    /// Returns whether the `supplier` reports a dispute. Returns `false` if the call fails, as it
+    /// does with an earlier release.
     async fn is_disputed(&self, supplier: &SnapshotSupplier) -> bool {
         let request = wire::encode(&MemberRequest { header: supplier.header, body: () });
         let asking = self.client.call_on(

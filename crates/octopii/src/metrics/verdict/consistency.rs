@@ -14,7 +14,8 @@ pub struct Consistency {
     pub diverged: BTreeSet<NodeId>,
     /// Members that have lost entries which they had acknowledged.
     pub reverted: BTreeSet<NodeId>,
-    /// Members that report no fault of their state. The others learn that at the next comparison.
+    /// Members that report neither a divergence nor a difference. Other members can still call them
+    /// diverged until the next comparison.
     unmarked: BTreeSet<NodeId>,
     /// Members that report a difference, but do not call themselves diverged.
     unaware: BTreeSet<NodeId>,

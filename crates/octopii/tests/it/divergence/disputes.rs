@@ -16,8 +16,8 @@ use super::fixture::{
 use crate::fixture::lead;
 
 impl Cluster {
-    /// Starts three members, of which the third one has refused a snapshot of the first one right
-    /// after its restart. The second one is cut off.
+    /// Starts three members. The third one has restarted, and has refused a snapshot from the first
+    /// one. The second one is cut off.
     async fn with_refused_snapshot(storage: Storage, programs: [Program; 3]) -> Self {
         let mut cluster = Self::start(storage, &programs, 0).await;
         // No majority may compare, so the third member stops as soon as it has skipped the command.

@@ -131,7 +131,7 @@ impl ClusterHealth {
                  changed during the check: try again"
             )));
         }
-        // One or two voters need each other, however healthy they are.
+        // With one or two voters, the quorum needs every voter, even if all are healthy.
         let voters = || self.cluster.members.iter().filter(|member| member.voter);
         let is_needed_anyway = voters().count() < 3 && voters().any(|voter| voter.id == id);
         let remedy = match causes.is_empty() || is_needed_anyway {
