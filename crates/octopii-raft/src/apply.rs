@@ -1,7 +1,7 @@
 //! Runs the application's state machine, with client sessions and snapshots, under openraft.
 
 pub(crate) mod adapter;
-mod divergence;
+pub(crate) mod divergence;
 mod exchange;
 pub(crate) mod growth;
 pub(crate) mod headroom;

@@ -14,13 +14,14 @@ use crate::apply::revisions::Divergence;
 use crate::apply::state::SharedMachine;
 use crate::protocol::wire;
 use crate::snapshot::checkpoint::BackupMark;
+use crate::snapshot::file::read_unverified;
 use crate::snapshot::restore::{dispute_marker, divergence_marker, has_marker, remove_durably};
 use crate::snapshot::stream::StreamedParts;
 
 /// Contains the [`forced_voters`](SharedMachine::forced_voters).
 const FORCED_VOTERS: &str = "forced-voters";
 
-const DISPUTED: &str = "this node has differed from another member, and no majority of the voters \
+pub(crate) const DISPUTED: &str = "this node has differed from another member, and no majority of the voters \
     has decided between them: start all voters, and see `octopii cluster status`";
 
 impl SharedMachine {
@@ -28,7 +29,6 @@ impl SharedMachine {
     /// node would answer reads between a restart and the next comparison. Blocks.
     pub(crate) fn load_divergence(&self) -> io::Result<()> {
         if has_marker(&**self.store.vfs(), &dispute_marker(self.store.dir()))? {
-            tracing::warn!("{DISPUTED}");
             self.is_disputed.store(true, Ordering::Relaxed);
         }
 
@@ -154,19 +154,18 @@ impl SharedMachine {
         }
     }
 
-    /// Saves the current state as a backup, unless a backup of its revision exists. This node may
-    /// be the only one that has applied a command.
+    /// Saves the current state as a backup, unless it has one. This node may be the only one that
+    /// has applied a command.
     pub(crate) async fn save_backup(self: &Arc<Self>) -> io::Result<()> {
         let applied = *self.applied().borrow();
-        let path = self.store.dir().join(format!("diverged-{}.backup", applied.revision));
+        let index = applied.index.unwrap_or(0);
         let vfs = Arc::clone(self.store.vfs());
-        let existing = path.clone();
-        if self.executor.blocking(move || vfs.metadata(&existing).is_ok()).await {
-            return Ok(());
-        }
+        let dir = self.store.dir().to_owned();
+        let choosing = move || new_backup_path(&*vfs, &dir, applied.revision, index);
+        let Some(path) = self.executor.blocking(choosing).await else { return Ok(()) };
 
         let saving = async {
-            let (_, snapshot) = self.snapshot_with(applied.index.unwrap_or(0)).await?;
+            let (_, snapshot) = self.snapshot_with(index).await?;
             let (_, parts) = self.open_outgoing(&self.executor, snapshot).await?;
             let shared = Arc::clone(self);
             let path = path.clone();
@@ -207,6 +206,23 @@ impl SharedMachine {
     fn marker(&self) -> PathBuf {
         divergence_marker(self.store.dir())
     }
+}
+
+/// Returns the path for a backup of the state at this log `index`, or `None` if it has one. Another
+/// state can have had the same `revision` in an earlier divergence.
+fn new_backup_path(vfs: &dyn Vfs, dir: &Path, revision: u64, index: u64) -> Option<PathBuf> {
+    let is_free = |path: &PathBuf| vfs.metadata(path).is_err();
+    let usual = dir.join(format!("diverged-{revision}.backup"));
+    if is_free(&usual) {
+        return Some(usual);
+    }
+
+    // A file that cannot be read is no backup.
+    let saved = read_unverified(vfs, &usual).ok().and_then(|meta| meta.last);
+    if saved.is_some_and(|last| last.index == index) {
+        return None;
+    }
+    Some(dir.join(format!("diverged-{revision}-{index}.backup"))).filter(is_free)
 }
 
 /// Writes or removes the marker. A forced change applies only to the divergence before it.

@@ -68,9 +68,10 @@ impl SharedMachine {
             self.executor.blocking(writing).await?;
         }
         current().ok_or_else(|| {
+            let is_behind = self.applied().borrow().index < Some(last);
+            let cause = if is_behind { "this node is behind" } else { "this node's disk is full" };
             io::Error::other(format!(
-                "cannot provide a snapshot that includes Raft log entry {last}: this node is \
-                 behind, or its disk is full"
+                "cannot provide a snapshot that includes Raft log entry {last}: {cause}"
             ))
         })
     }

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{ConsensusInner, ConsensusOptions, RequestQueue, stored_types};
 use crate::apply::adapter::RaftMachine;
+use crate::apply::divergence::DISPUTED;
 use crate::apply::state::{OpenMachine, SharedMachine};
 use crate::consensus::background::dead_leader::DeadLeaderDetector;
 use crate::consensus::background::round_trip::monitor_round_trips;
@@ -149,7 +150,11 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<ConsensusInner, S
     if let Some(last) = old_log_end {
         purge_old_log(&raft, &network, last).await?;
         network.machine.keep_diverged_state("a recovery", network.endpoint.monitor()).await;
+        network.machine.set_disputed(false).await;
         new_cluster::end(&wal).await?;
+    }
+    if network.machine.is_disputed() {
+        tracing::warn!("{DISPUTED}");
     }
     let earlier_member = watch::Sender::new(new_cluster::earlier_member(&wal)?);
     let changes = role_changes(&raft, &executor);

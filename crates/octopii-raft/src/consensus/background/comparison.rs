@@ -102,7 +102,9 @@ pub(crate) async fn check_sender(
     network: &MemberNetwork,
     id: NodeId,
 ) -> SenderState {
-    let (Some(member), Some(own)) = (local.member(id), network.latest_sample()) else {
+    // This node has applied nothing that it could lose.
+    let Some(own) = network.latest_sample() else { return SenderState::Unsuspected };
+    let Some(member) = local.member(id) else {
         // This node has no address to ask. But the sender has become a voter since this node fell
         // behind, and the voters do not change in a dispute.
         let has_differed = network.machine.is_disputed();

@@ -120,6 +120,7 @@ impl SnapshotRecovery {
         self.transfer.receive(SNAPSHOT_PURPOSE, SnapshotReceivePolicy(Arc::clone(&received)));
         let deadline = Instant::now() + self.config.bootstrap_timeout;
         let mut disputed = BTreeSet::new();
+        let mut is_first_round = true;
         loop {
             let mut failures = Vec::new();
             for (id, member) in &members {
@@ -142,6 +143,9 @@ impl SnapshotRecovery {
             }
             if Instant::now() >= deadline {
                 return Err(SnapshotRecoveryError::RequestsFailed(failures));
+            }
+            if std::mem::take(&mut is_first_round) {
+                tracing::warn!("waiting for a snapshot: {}", describe_failures(&failures));
             }
             sleep(PAUSE).await;
         }

@@ -93,14 +93,19 @@ impl Consistency {
         }
         for difference @ (&(a, b), _) in self.undecided() {
             let refusal = match [a, b].iter().find(|id| standing.behind.contains(id)) {
-                Some(id) => format!(". Until then, node {id} takes no snapshot from the other one"),
+                Some(id) => format!(
+                    ". Until then, node {id} takes no snapshot from the other one. It is too far \
+                     behind to repair others, so without a further voter, only `octopii cluster \
+                     recover` keeps its state"
+                ),
                 None => String::new(),
             };
             warnings.push(format!(
                 "two members differ, and no majority of the voters has decided between them ({}): \
                  start all voters, and run the same program and the same version of Octopii on \
-                 them. If the two still differ, choose the wrong one, create the file \
-                 state/repair in its data directory, and restart it{refusal}",
+                 them. If the two still differ, choose the wrong one, and stop all members that \
+                 have its state. Then create the file state/repair in their data directories, and \
+                 start them{refusal}",
                 describe(difference)
             ));
         }

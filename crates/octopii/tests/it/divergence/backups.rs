@@ -13,6 +13,7 @@ use super::fixture::Program::{New, Old};
 use super::fixture::{
     Cluster, Storage, ann, has_event, has_event_with, is_diverged, try_start, until_diverged,
 };
+use crate::fixture::lead;
 
 #[simulated]
 async fn backup_of_a_diverged_state_says_so_until_its_restore() {
@@ -61,7 +62,7 @@ async fn restore_and_recovery_know_of_a_dispute() {
     assert!(recovery.survivor().is_disputed);
     recovery.commit().unwrap();
     cluster.restart(1, Old).await;
-    eventually("the end", async || !cluster.state_file(1, "disputed").exists()).await;
+    assert!(!cluster.state_file(1, "disputed").exists());
 }
 
 #[simulated]
@@ -144,5 +145,23 @@ async fn grow_without_alarm(first: &Config, storage: Storage) {
     for node in &nodes {
         assert!(!has_event(node, EventKind::Diverged), "{:?}", node.monitor().events());
         node.shutdown().await;
+    }
+}
+
+#[simulated]
+async fn second_state_with_the_same_revision_gets_its_own_backup() {
+    for storage in [Storage::Disk, Storage::Memory] {
+        let mut cluster = Cluster::start(storage, &[Old, New, New], u64::MAX).await;
+        for (command, backups) in [("!bob", 1), ("!eve", 2)] {
+            // Only the first member applies the command, so the cluster's revision stays.
+            lead(&cluster.nodes[0]).await;
+            cluster.nodes[0].propose(command).await.unwrap();
+            until_diverged(&cluster.nodes[0]).await;
+
+            std::fs::write(cluster.state_file(0, "repair"), "").unwrap();
+            cluster.restart(0, Old).await;
+            ann(&cluster.nodes[0]).await;
+            assert_eq!(cluster.saved_states(0).len(), backups);
+        }
     }
 }

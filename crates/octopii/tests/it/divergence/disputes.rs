@@ -116,6 +116,22 @@ async fn repair_of_either_member_ends_a_dispute() {
     }
 }
 
+/// The fifth voter is lost.
+#[simulated]
+async fn two_wrong_members_can_be_repaired_after_both_have_stopped() {
+    let mut cluster = Cluster::start(Storage::Disk, &[New, New, Old, Old, Old], u64::MAX).await;
+    cluster.nodes[4].shutdown().await;
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+
+    cluster.nodes[1].shutdown().await;
+    for wrong in [0, 1] {
+        std::fs::write(cluster.state_file(wrong, "repair"), "").unwrap();
+        cluster.restart(wrong, Old).await;
+        assert_eq!(ann(&cluster.nodes[wrong]).await, "present");
+    }
+}
+
 #[simulated]
 async fn member_that_differs_gets_no_leadership() {
     for programs in [&[New, Old][..], &[New, Old, New]] {
