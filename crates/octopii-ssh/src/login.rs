@@ -52,6 +52,10 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time limit for each other answer of a host.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Each upload starts from the beginning, so a host that always cuts it off must not get them for
+/// ever, not even from a watch.
+const MAX_UPLOAD_RETRIES: u32 = 5;
+
 /// Time after which a terminal shows the messages of a login. They may ask the user to do
 /// something.
 const SHOW_MESSAGES: Duration = Duration::from_secs(2);
@@ -106,7 +110,7 @@ pub(super) struct LoginManager {
     /// The command for the login shell.
     command: OnceCell<String>,
     timeout: LoginTimeout,
-    retries: u32,
+    upload_retries: u32,
     events: EventCallback,
     executor: Executor,
     queues: LoginQueues,
@@ -142,11 +146,11 @@ struct FailedLogin {
     exit: Option<LoginExit>,
 }
 
-/// A login that has reached the script, but no remote side.
+/// Why a login has reached no remote side.
 enum FailedStart {
     /// Another login can succeed.
     LostUpload(Error),
-    Final(Error),
+    Other(Error),
 }
 
 impl LoginManager {
@@ -168,7 +172,7 @@ impl LoginManager {
             task: hosts.task,
             command: OnceCell::new(),
             timeout: hosts.timeout,
-            retries: hosts.retries,
+            upload_retries: hosts.retries.min(MAX_UPLOAD_RETRIES),
             events: EventCallback::clone(&events),
             executor: executor.clone(),
             queues: LoginQueues::default(),
@@ -211,29 +215,39 @@ impl LoginManager {
     /// Logs in to `host`, and starts the remote side there. Repeats an upload that has lost its
     /// connection, because no transfer runs yet that could ask for another login.
     pub(super) async fn reach(&self, host: &HostPath) -> Result<IdleLogin, Error> {
-        let login = host.login();
-        let (command, settings) = tokio::join!(self.command(), self.settings(&login));
-        let mut retries = self.retries;
+        let loss = match self.reach_once(host).await {
+            Err(FailedStart::LostUpload(loss)) => loss,
+            reached => return reached.map_err(FailedStart::into_error),
+        };
+
         let mut backoff = LoginBackoff::default();
-        loop {
-            let logging_in = self.queues.run(&settings, self.log_in(&login, command, &settings));
-            let (process, mut streams, step) = logging_in.await?;
-            process.clear_messages();
-
-            let Err(failure) = self.installer.run(&login, &mut streams, step).await else {
-                let channel = SshChannel::new(streams.stdout, streams.stdin);
-                return Ok(IdleLogin { process, channel, settings });
-            };
-            drop(streams);
-            let loss = match self.give_up(&login, process, failure).await {
-                FailedStart::LostUpload(loss) if retries > 0 => loss,
-                failed => return Err(failed.into_error()),
-            };
-
-            retries -= 1;
+        for _ in 0..self.upload_retries {
             sleep(backoff.after(Duration::ZERO)).await;
             (self.events)(Event::Lost { host, error: &loss });
+            match self.reach_once(host).await {
+                Err(FailedStart::LostUpload(_)) => {}
+                // The outage goes on.
+                Err(FailedStart::Other(error)) if error.is_silence() => {}
+                reached => return reached.map_err(FailedStart::into_error),
+            }
         }
+        Err(FailedStart::LostUpload(loss).into_error())
+    }
+
+    async fn reach_once(&self, host: &HostPath) -> Result<IdleLogin, FailedStart> {
+        let login = host.login();
+        let (command, settings) = tokio::join!(self.command(), self.settings(&login));
+        let logging_in = self.queues.run(&settings, self.log_in(&login, command, &settings));
+        let (process, mut streams, step) = logging_in.await.map_err(FailedStart::Other)?;
+        process.clear_messages();
+
+        if let Err(failure) = self.installer.run(&login, &mut streams, step).await {
+            drop(streams);
+            return Err(self.give_up(&login, process, failure).await);
+        }
+
+        let channel = SshChannel::new(streams.stdout, streams.stdin);
+        Ok(IdleLogin { process, channel, settings })
     }
 
     /// Gives a remote side its task. The `first_frames` of the tunnel follow the request.
@@ -331,7 +345,7 @@ impl LoginManager {
         if let InstallError::Io(error) | InstallError::Upload(error) = &failure
             && let Err(timed_out) = self.check_time(login, error)
         {
-            return FailedStart::Final(timed_out);
+            return FailedStart::Other(timed_out);
         }
 
         let exit = process.end().await;
@@ -349,7 +363,7 @@ impl LoginManager {
             InstallError::Missing(why) => advise_installing(login, &why),
             InstallError::Advised(why) => format!("{login} has no suitable Octopii, and {why}"),
         };
-        FailedStart::Final(Error::failed(message))
+        FailedStart::Other(Error::failed(message))
     }
 
     /// Returns when the script has printed its first line.
@@ -498,7 +512,7 @@ impl FailedStart {
     fn into_error(self) -> Error {
         match self {
             Self::LostUpload(loss) => Error::failed(format!("{loss}: repeat the command")),
-            Self::Final(error) => error,
+            Self::Other(error) => error,
         }
     }
 }

@@ -62,10 +62,12 @@ fn a_host_without_gzip_gets_the_plain_program() {
 #[test]
 fn an_upload_that_loses_its_connection_is_repeated_within_the_retries() {
     let scene = Scene::for_upload(&["web1"]);
+    // The second login finds the host unreachable.
     scene.put(
         "breaking",
         r#"[ "$1" = -G ] && exit 1
-        echo login >> logins; echo "octopii-ssh: absent plain unknown $(uname -sm)"
+        echo login >> logins; [ "$(wc -l < logins)" -eq 2 ] && exit 255
+        echo "octopii-ssh: absent plain unknown $(uname -sm)"
         read line; exit 255"#,
     );
     let send = ["send", "--retries", "2", "site", "web1:"];
