@@ -225,14 +225,8 @@ impl AdmittedOffer {
         let mut older = None;
         if let Destination::File { dir, name, existing } = &decision.destination {
             let name = PathBuf::from(decode_name(name));
-            // Between nodes, the interrupted directory can be that of another sender.
-            if *existing == Existing::Replace && self.resources.has_one_user {
-                let removed = remove_if_abandoned(&*self.resources.vfs, dir, &name);
-                removed.map_err(|e| TransferError::store("removing", dir.join(&name), e))?;
-            }
-            let path = dir.join(name);
-            check_name_is_free(&*self.resources.vfs, &path, *existing)?;
-            older = self.older_version(&path, *existing);
+            self.claim_name(dir, &name, *existing)?;
+            older = self.older_version(&dir.join(name), *existing);
         }
 
         caller.check_waits()?;
@@ -252,6 +246,20 @@ impl AdmittedOffer {
         sink.archived = decision.archived.clone();
         sink.warnings = Arc::clone(&self.warnings);
         Ok(DestinationState::Open(sink))
+    }
+
+    /// Fails if the file cannot get this `name` in `dir`.
+    fn claim_name(&self, dir: &Path, name: &Path, existing: Existing) -> Result<(), TransferError> {
+        let vfs = &*self.resources.vfs;
+        let path = dir.join(name);
+        // Between nodes, an interrupted directory can be that of another sender.
+        if existing == Existing::Replace && self.resources.has_one_user {
+            let removed = remove_if_abandoned(vfs, dir, name, self.policy.is_dry_run());
+            if removed.map_err(|e| TransferError::store("removing", &path, e))? {
+                return Ok(());
+            }
+        }
+        check_name_is_free(vfs, &path, existing)
     }
 
     /// Returns the older version of `path` that the sender can refer to.

@@ -92,9 +92,9 @@ pub(crate) trait ParentTransfers: Send + Sync {
     /// Blocks.
     fn begin_partial(&self, offer: &Offer, key: ResumeKey) -> Option<PartialName>;
 
-    /// Removes the partial files that the transfer of the chunk has no use for, and lets the next
-    /// sweep find the others beside the chunk. Returns those that it can still continue. Blocks.
-    fn prepare_sweep(&self, offer: &Offer, sweeper: &PartialFileSweeper) -> Vec<PartialName>;
+    /// Lets the next sweep find the partial files beside the chunk, and returns those that its
+    /// transfer can still continue. Blocks.
+    fn schedule_sweep(&self, offer: &Offer, sweeper: &PartialFileSweeper) -> Vec<PartialName>;
 
     /// Returns whether other files of the same transfer take disk space that can become free soon.
     fn may_free_space(&self, offer: &Offer) -> bool;

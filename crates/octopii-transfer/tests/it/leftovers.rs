@@ -1,4 +1,4 @@
-//! What an earlier attempt has left never makes a transfer fail, not even one without retries.
+//! What an earlier attempt has left never makes a transfer fail. Only a full disk takes a retry.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -11,8 +11,9 @@ use std::time::Duration;
 use octopii_testkit::loopback::{self, Link};
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Existing, FailureCode, InboxPolicy, Receipt, SendOptions,
-    Topology, TransferError, TransferId, TransferPlan,
+    ChunkSource, Destination, Digest, Existing, FailureCode, InboxPolicy, Offer, Receipt,
+    ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Topology, TransferError, TransferId,
+    TransferPlan,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::{LockGuard, OpenMode, RealVfs, Vfs, VfsLayer};
@@ -332,7 +333,59 @@ async fn useless_partial_file_takes_no_space_from_the_new_files() {
         for (n, part) in content(SIZE).chunks(SIZE / files).enumerate() {
             put(&scene.source(), &format!("{new}{}", "x".repeat(n)), part);
         }
-        assert_eq!(scene.repeat(new).await, resumed as u64, "{new}");
+        let mut plan = scene.plan();
+        plan.set_retries(1);
+        let receipt = scene.execute(&Node::new(9), plan).await.remove(0).unwrap();
+        assert_eq!(receipt.failures(), [], "{new}");
+        assert_eq!(receipt.resumed, resumed as u64, "{new}");
+        assert!(read_tree(&scene.peers[0].inbox().join("source")) == read_tree(&scene.source()));
+    }
+}
+
+#[simulated]
+async fn file_that_does_not_fit_costs_no_other_file_its_progress() {
+    let scene = Scene::with(vec![Node::with(2, Arc::new(SmallDisk), quick())]);
+    scene.peers[0].transfer.defer_sweeps();
+    put(&scene.source(), "z", &content(SIZE));
+    scene.interrupt(SIZE).await;
+
+    for (n, part) in content(SIZE).chunks(SIZE / 64).enumerate() {
+        put(&scene.source(), &format!("a{n}"), part);
+    }
+    let receipt = scene.execute(&Node::new(9), scene.plan()).await.remove(0).unwrap();
+    assert_ne!(receipt.failures(), []);
+    assert_eq!(receipt.resumed, CHECKPOINT as u64);
+}
+
+#[simulated]
+async fn dry_run_of_a_named_file_keeps_the_abandoned_directory() {
+    let scene = Scene::new(1);
+    put(&scene.source(), "f", &content(SIZE));
+    scene.interrupt(SIZE).await;
+    fs::remove_dir_all(scene.source()).unwrap();
+    fs::write(scene.source(), b"new").unwrap();
+
+    let peer = &scene.peers[0];
+    peer.transfer
+        .receive("tree", DryRun(InboxPolicy::new(peer.inbox()).existing(Existing::Replace)));
+    let error = scene.execute(&Node::new(9), scene.plan()).await.remove(0).unwrap_err();
+    assert!(!error.to_string().contains("has this name"), "{error}");
+    assert_eq!(scene.leftovers("part").len(), 1);
+}
+
+struct DryRun(InboxPolicy);
+
+impl ReceivePolicy for DryRun {
+    fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
+        self.0.accept(offer)
+    }
+
+    fn received(&self, _: ReceivedChunk) {
+        panic!("a dry run has received a file");
+    }
+
+    fn is_dry_run(&self) -> bool {
+        true
     }
 }
 

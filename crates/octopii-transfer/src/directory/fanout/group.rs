@@ -248,7 +248,8 @@ async fn relay_large(
         }
     };
     tokio::join!(sending, delivering);
-    // A peer that needs all bytes is not slow because another one needs few.
+    // A peer that needs all bytes is not slow because another one needs few. If the first peer has
+    // taken half of the file from this node, no other one has had more than twice its work.
     let has_equal_work = head_starts.len() == 1 || sent_to_first >= Some(file.size / 2);
     if has_equal_work { timing } else { ChunkTiming::default() }
 }

@@ -436,6 +436,21 @@ impl ReceiverDisk {
         Ok(())
     }
 
+    /// Asks for another attempt if a file has not fitted on the disk, and the cleanup has made room.
+    /// Only the whole manifest shows which partial files are useless, so they cannot go earlier.
+    pub(super) fn check_no_room_was_made(&self) -> Result<(), TransferError> {
+        let has_made_room =
+            self.first_without_space.is_some() && self.root.staging.has_removed_partials();
+        // `octopii rsync` reports each failure at once, and repeats nothing.
+        if !has_made_room || self.root.is_shared() {
+            return Ok(());
+        }
+        // Senders of every version retry after this code.
+        let message =
+            "the disk was full, and unused partial files have now been removed; send it again";
+        Err(TransferError::unacceptable(FailureCode::Busy, message))
+    }
+
     /// Removes the hidden files of a failed transfer, except partial files. `is_settled` is whether
     /// all entries have an outcome.
     pub(super) fn abandon(&mut self, is_settled: bool) {

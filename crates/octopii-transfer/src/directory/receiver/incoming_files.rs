@@ -223,10 +223,8 @@ impl ParentTransfers for TreeSessions {
         Some(session.staging.begin_partial(&wanted, key))
     }
 
-    fn prepare_sweep(&self, offer: &Offer, sweeper: &PartialFileSweeper) -> Vec<PartialName> {
+    fn schedule_sweep(&self, offer: &Offer, sweeper: &PartialFileSweeper) -> Vec<PartialName> {
         let Some((session, wanted)) = self.find_large(offer) else { return Vec::new() };
-        session.staging.make_room(&session.awaited);
-
         let paths = session.awaited.large_paths();
         let spared: Vec<_> = paths.iter().map(|path| session.staging.partial_name(path)).collect();
         for dir in session.staging.dirs_beside(&wanted) {

@@ -481,13 +481,18 @@ impl TreeReceiver<'_> {
     async fn complete(&self, manifest: Digest) -> Result<Bytes, TransferError> {
         let duration = self.started.elapsed();
         self.with_disk(move |disk| {
-            let ReceiverDisk { root, offer, policy, outcome_log, has_gaps, .. } = disk;
-            let counts = outcome_log.counts;
-            let Some(policy) = policy else { return Ok(protocol::done(&counts, manifest)) };
-            if !offer.dry_run {
-                root.complete(*has_gaps)
-                    .map_err(|e| TransferError::store("remembering", &root.base_path, e))?;
+            let counts = disk.outcome_log.counts;
+            let Some(policy) = disk.policy.clone() else {
+                return Ok(protocol::done(&counts, manifest));
+            };
+            if !disk.offer.dry_run {
+                let completed = disk.root.complete(disk.has_gaps);
+                completed
+                    .map_err(|e| TransferError::store("remembering", &disk.root.base_path, e))?;
+                disk.check_no_room_was_made()?;
             }
+
+            let ReceiverDisk { root, offer, outcome_log, .. } = disk;
             let name = root.path.clone();
             let earlier = PreviousAttempts::default();
             let report =

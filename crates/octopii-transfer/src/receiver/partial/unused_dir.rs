@@ -50,19 +50,28 @@ impl<'a> UnusedDir<'a> {
     }
 }
 
-/// Removes the entry `name` of `dir`, if it is a directory that only an interrupted transfer has
-/// filled. An empty directory is the user's, and stays.
-pub(crate) fn remove_if_abandoned(vfs: &dyn Vfs, dir: &Path, name: &Path) -> io::Result<()> {
+/// Returns whether the entry `name` of `dir` is a directory that only an interrupted transfer has
+/// filled. Unless this `is_dry_run`, removes it. An empty directory is the user's, and stays.
+pub(crate) fn remove_if_abandoned(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    name: &Path,
+    is_dry_run: bool,
+) -> io::Result<bool> {
     if !vfs.metadata(&dir.join(name)).is_ok_and(|found| found.kind == FileKind::Directory) {
-        return Ok(());
+        return Ok(false);
     }
 
     let base = vfs.open_dir(dir)?;
     let is_file_in_use = |path: &Path| PartialName::is_in_use_at(vfs, &dir.join(path));
-    match UnusedDir::inspect(&*base, name, &is_file_in_use) {
-        Some(unused) if !unused.staging_dirs.is_empty() => unused.remove(),
-        _ => Ok(()),
+    let unused = UnusedDir::inspect(&*base, name, &is_file_in_use);
+    let Some(abandoned) = unused.filter(|unused| !unused.staging_dirs.is_empty()) else {
+        return Ok(false);
+    };
+    if !is_dry_run {
+        abandoned.remove()?;
     }
+    Ok(true)
 }
 
 /// Returns whether a transfer holds the lock of `dir`.

@@ -126,11 +126,10 @@ impl FileRequester {
             let may_free = self.may_link || self.awaited.are_in_progress();
             let mut room = self.rooms.get(&mount).copied().unwrap_or(0);
             if wanted.size > room {
-                room = room.max(self.unrequested_room(root, mount.as_deref())?);
-            }
-            if wanted.size > room && !self.is_dry_run {
-                root.staging.make_room(&self.awaited);
-                room = room.max(self.unrequested_room(root, mount.as_deref())?);
+                // With several file systems, the requested files can be for another one.
+                let requested = self.awaited.requested_bytes.load(Ordering::Relaxed);
+                let requested = if root.staging.has_inner_mounts() { 0 } else { requested };
+                room = room.max(self.room(root, mount.as_deref())?.saturating_sub(requested));
             }
             // Files in progress can free more space. `postpone` then decides.
             if wanted.size > room && !(is_small(wanted.size) && may_free) {
@@ -195,18 +194,6 @@ impl FileRequester {
         Ok(free
             .map_err(failed("checking the free space"))?
             .saturating_sub(self.service.options.min_free_space))
-    }
-
-    /// Returns the [`room`](Self::room) that the requested small files leave.
-    fn unrequested_room(
-        &self,
-        root: &TargetDir,
-        mount: Option<&Path>,
-    ) -> Result<u64, EntryFailure> {
-        // With several file systems, the requested files can be for another one.
-        let requested = self.awaited.requested_bytes.load(Ordering::Relaxed);
-        let requested = if root.staging.has_inner_mounts() { 0 } else { requested };
-        Ok(self.room(root, mount)?.saturating_sub(requested))
     }
 
     fn lack_of_space(&self, size: u64, room: u64) -> EntryFailure {

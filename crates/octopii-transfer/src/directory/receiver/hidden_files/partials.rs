@@ -50,6 +50,8 @@ pub(super) struct TreePartialFiles {
     /// Whether the partial files in the own staging directories stay for a later transfer, if this
     /// one has not offered them.
     keeps_own: AtomicBool,
+    /// Whether [`clear`](Self::clear) has removed a partial file that no transfer was using.
+    pub(super) has_removed: AtomicBool,
     /// The large files that were offered and are not at their destination yet, by their hidden path
     /// when complete.
     unfinished: Mutex<BTreeMap<PathBuf, UnfinishedFile>>,
@@ -71,6 +73,7 @@ impl TreePartialFiles {
             base,
             retention,
             keeps_own,
+            has_removed: AtomicBool::new(false),
             unfinished: Mutex::default(),
             neighbours: Mutex::default(),
         }
@@ -275,23 +278,6 @@ impl TreePartialFiles {
         }
     }
 
-    /// Removes the partial files in `dir` that this transfer has not begun, except the `needed`
-    /// paths below the base.
-    pub(super) fn remove_unneeded(
-        &self,
-        dir: &StagingDir,
-        needed: &BTreeSet<PathBuf>,
-    ) -> io::Result<()> {
-        let names = if_present(self.base.list(&dir.path))?;
-        let mut names: BTreeSet<_> = names.filter_map(|name| PartialName::parse(&name)).collect();
-        names.retain(|name| !needed.contains(&name.file_in(&dir.path)));
-        names.retain(|name| !self.is_unfinished(dir, name));
-
-        let limits = RetentionLimits::for_time(Duration::ZERO);
-        prune(&*self.vfs, &dir.absolute, &Vec::from_iter(names), limits, SystemTime::now())
-            .map(drop)
-    }
-
     /// Removes the expired partial file of a single file, which is in `dir` itself.
     pub(super) fn clear_single(&self, dir: &StagingDir, name: &PartialName) -> io::Result<()> {
         let names = std::slice::from_ref(name);
@@ -327,7 +313,9 @@ impl TreePartialFiles {
         let is_given_up = is_own && !self.keeps_own.load(Ordering::Relaxed);
         let limits =
             if is_given_up { RetentionLimits::for_time(Duration::ZERO) } else { self.limits() };
-        prune(&*self.vfs, &dir.absolute, &unused, limits, SystemTime::now()).map(drop)
+        let swept = prune(&*self.vfs, &dir.absolute, &unused, limits, SystemTime::now())?;
+        self.has_removed.fetch_or(swept.removed > 0, Ordering::Relaxed);
+        Ok(())
     }
 
     /// The limits for the number and the size of the files wait for the sweep after the transfer.

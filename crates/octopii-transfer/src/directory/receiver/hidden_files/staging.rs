@@ -66,7 +66,6 @@ pub(crate) struct StagingArea {
     /// Directory of version 0.1.0 with partial files. The large files continue there.
     earlier: Option<PathBuf>,
     begun: Once,
-    room_made: Once,
     partials: TreePartialFiles,
     state: Mutex<StagingState>,
 }
@@ -127,7 +126,6 @@ impl StagingArea {
             random: rand::random(),
             earlier: None,
             begun: Once::new(),
-            room_made: Once::new(),
             state: Mutex::default(),
         }
     }

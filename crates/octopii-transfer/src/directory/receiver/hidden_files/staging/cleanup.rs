@@ -5,6 +5,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 
 use octopii_vfs::{EntryKind, STAGING_PREFIX, staging_name};
 
@@ -13,39 +14,14 @@ use crate::directory::path::is_own_name;
 use crate::directory::receiver::hidden_files::leftovers::{
     remove_complete_files, remove_files, search, with_write_access,
 };
-use crate::directory::receiver::requested::RequestedFiles;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::retention::if_present;
 use crate::warnings::is_refusal;
 
 impl StagingArea {
-    /// Removes the partial files of earlier attempts that no `requested` file continues. The end of
-    /// the transfer would remove them too, but a file lacks their space now.
-    ///
-    /// An entry that is requested later can so lose its progress. That is rare, because an
-    /// interruption leaves partial files for the first requests of the next attempt.
-    pub(crate) fn make_room(&self, requested: &RequestedFiles) {
-        // Other jobs write to a shared root too.
-        if !self.was_interrupted || self.kind.is_shared() {
-            return;
-        }
-        self.room_made.call_once(|| {
-            if let Err(e) = self.remove_partials_except(&requested.large_paths()) {
-                tracing::warn!(target: LOG, "cannot remove unused partial files: {e}");
-            }
-        });
-    }
-
-    fn remove_partials_except(&self, requested: &[PathBuf]) -> io::Result<()> {
-        let partial_of =
-            |path: &PathBuf| self.partial_name(path).file_in(&self.staging_dir_of(path).path);
-        let needed: BTreeSet<_> = requested.iter().map(partial_of).collect();
-        search(&*self.base, &self.root, |_, found| {
-            for staging in found.dirs.into_iter().filter(|dir| dir.ends_with(self.name())) {
-                self.partials.remove_unneeded(&self.locate(staging), &needed)?;
-            }
-            Ok(())
-        })
+    /// Returns whether the cleanup has removed partial files of earlier transfers.
+    pub(crate) fn has_removed_partials(&self) -> bool {
+        self.partials.has_removed.load(Ordering::Relaxed)
     }
 
     /// Cleans up `dir`, after all its entries have an outcome. The own staging directory of the
