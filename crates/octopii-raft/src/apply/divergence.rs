@@ -21,8 +21,8 @@ use crate::snapshot::stream::StreamedParts;
 /// Contains the [`forced_voters`](SharedMachine::forced_voters).
 const FORCED_VOTERS: &str = "forced-voters";
 
-pub(crate) const DISPUTED: &str = "this node has differed from another member, and no majority of the voters \
-    has decided between them: start all voters, and see `octopii cluster status`";
+pub(crate) const DISPUTED: &str = "this node has differed from another member, and no majority of \
+    the voters has decided between them: start all voters, and see `octopii cluster status`";
 
 impl SharedMachine {
     /// Reads the marker of an earlier process, which contains the [`Divergence`]. Without it, the

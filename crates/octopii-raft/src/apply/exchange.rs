@@ -69,7 +69,11 @@ impl SharedMachine {
         }
         current().ok_or_else(|| {
             let is_behind = self.applied().borrow().index < Some(last);
-            let cause = if is_behind { "this node is behind" } else { "this node's disk is full" };
+            let cause = if is_behind {
+                "this node is behind"
+            } else {
+                "this node cannot write it, and has logged why"
+            };
             io::Error::other(format!(
                 "cannot provide a snapshot that includes Raft log entry {last}: {cause}"
             ))

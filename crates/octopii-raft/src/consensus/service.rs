@@ -364,9 +364,7 @@ impl MemberService {
         let message = format!(
             "node {} stays behind, and refuses the snapshots of node {from}, because their states \
              may differ and no majority has decided for node {from}: start all voters. If that \
-             is not enough, choose the state to give up, and repair that member: create the empty \
-             file `state/repair` in its data directory, and restart it. A member that is behind \
-             repairs no other one, so only `octopii cluster recover` keeps its state",
+             is not enough, `octopii cluster status` says how to repair one of them",
             self.local.node_id
         );
         self.network.endpoint.monitor().record_repeated(EventKind::Diverged, &message);

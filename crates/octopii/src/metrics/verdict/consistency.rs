@@ -96,7 +96,7 @@ impl Consistency {
                 Some(id) => format!(
                     ". Until then, node {id} takes no snapshot from the other one. It is too far \
                      behind to repair others, so without a further voter, only `octopii cluster \
-                     recover` keeps its state"
+                     recover` keeps its state, and that loses the later writes"
                 ),
                 None => String::new(),
             };
