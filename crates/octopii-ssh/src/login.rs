@@ -111,6 +111,7 @@ pub(super) struct LoginManager {
     command: OnceCell<String>,
     timeout: LoginTimeout,
     upload_retries: u32,
+    is_watch: bool,
     events: EventCallback,
     executor: Executor,
     queues: LoginQueues,
@@ -173,6 +174,7 @@ impl LoginManager {
             command: OnceCell::new(),
             timeout: hosts.timeout,
             upload_retries: hosts.retries.min(MAX_UPLOAD_RETRIES),
+            is_watch: hosts.is_watch,
             events: EventCallback::clone(&events),
             executor: executor.clone(),
             queues: LoginQueues::default(),
@@ -221,17 +223,22 @@ impl LoginManager {
         };
 
         let mut backoff = LoginBackoff::default();
+        let mut silence = None;
         for _ in 0..self.upload_retries {
             sleep(backoff.after(Duration::ZERO)).await;
             (self.events)(Event::Lost { host, error: &loss });
             match self.reach_once(host).await {
-                Err(FailedStart::LostUpload(_)) => {}
+                Err(FailedStart::LostUpload(_)) => silence = None,
                 // The outage goes on.
-                Err(FailedStart::Other(error)) if error.is_silence() => {}
+                Err(FailedStart::Other(error)) if error.is_silence() => silence = Some(error),
                 reached => return reached.map_err(FailedStart::into_error),
             }
         }
-        Err(FailedStart::LostUpload(loss).into_error())
+        match silence {
+            // A watch waits for a silent host, and any other error would end it for all hosts.
+            Some(silence) if self.is_watch => Err(silence),
+            _ => Err(FailedStart::LostUpload(loss).into_error()),
+        }
     }
 
     async fn reach_once(&self, host: &HostPath) -> Result<IdleLogin, FailedStart> {

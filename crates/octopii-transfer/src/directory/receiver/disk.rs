@@ -439,15 +439,15 @@ impl ReceiverDisk {
     /// Asks for another attempt if a file has not fitted on the disk, and the cleanup has made room.
     /// Only the whole manifest shows which partial files are useless, so they cannot go earlier.
     pub(super) fn check_no_room_was_made(&self) -> Result<(), TransferError> {
-        let has_made_room =
-            self.first_without_space.is_some() && self.root.staging.has_removed_partials();
+        let Some(cause) = &self.first_without_space else { return Ok(()) };
         // `octopii rsync` reports each failure at once, and repeats nothing.
-        if !has_made_room || self.root.is_shared() {
+        if !self.root.staging.has_removed_partials() || self.root.is_shared() {
             return Ok(());
         }
         // Senders of every version retry after this code.
-        let message =
-            "the disk was full, and unused partial files have now been removed; send it again";
+        let message = format!(
+            "unused partial files have been removed from the full disk, so send it again ({cause})"
+        );
         Err(TransferError::unacceptable(FailureCode::Busy, message))
     }
 

@@ -9,6 +9,7 @@ mod removing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -480,6 +481,8 @@ impl TreeReceiver<'_> {
     /// Completes the transfer: records it, informs the policy, and returns the last message.
     async fn complete(&self, manifest: Digest) -> Result<Bytes, TransferError> {
         let duration = self.started.elapsed();
+        // A program that sends to a node has no retries by default, and would lose its report.
+        let may_ask_for_retry = self.shared.has_one_user.load(Ordering::Relaxed);
         self.with_disk(move |disk| {
             let counts = disk.outcome_log.counts;
             let Some(policy) = disk.policy.clone() else {
@@ -489,7 +492,9 @@ impl TreeReceiver<'_> {
                 let completed = disk.root.complete(disk.has_gaps);
                 completed
                     .map_err(|e| TransferError::store("remembering", &disk.root.base_path, e))?;
-                disk.check_no_room_was_made()?;
+                if may_ask_for_retry {
+                    disk.check_no_room_was_made()?;
+                }
             }
 
             let ReceiverDisk { root, offer, outcome_log, .. } = disk;
