@@ -3,8 +3,10 @@
 //! It sees no allocations, so it counts the sizes of the types that a collection or a `Box`
 //! requests.
 
+use std::any::type_name;
 use std::fmt;
 
+use serde::de::value::SeqDeserializer;
 use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
@@ -13,6 +15,9 @@ use super::limits::NestingLevel;
 
 /// Number of entries in a node of a `BTreeMap`. Its first entry allocates a whole node.
 const MAP_NODE: usize = 11;
+
+/// Least memory that an element of a collection counts for, in bytes.
+const MIN_ELEMENT: usize = 4;
 
 /// A seed, or the access to an enum, at a depth.
 pub(super) struct DepthBounded<'a, T> {
@@ -86,7 +91,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for BoundedDeserializer<'_, D>
     }
 
     containers! { true:
-        deserialize_any() deserialize_seq() deserialize_map() deserialize_str() deserialize_bytes()
+        deserialize_any() deserialize_map() deserialize_str() deserialize_bytes()
     }
 
     containers! { false:
@@ -94,6 +99,17 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for BoundedDeserializer<'_, D>
         deserialize_newtype_struct(name: Name) deserialize_tuple(len: usize)
         deserialize_tuple_struct(name: Name, len: usize) deserialize_struct(name: Name, fields: &'static [Name])
         deserialize_enum(name: Name, variants: &'static [Name])
+    }
+
+    /// bincode encodes a `Vec<u8>` like a string of bytes, so it can read one in a single step. The
+    /// other formats are human-readable.
+    #[inline]
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        let visitor = self.visit::<V, D::Error, true>(visitor)?;
+        if is_visitor_of_byte_list::<V>() && !self.inner.is_human_readable() {
+            return self.inner.deserialize_bytes(ByteListVisitor(visitor));
+        }
+        self.inner.deserialize_seq(visitor)
     }
 
     /// Borrows the string first. bincode would allocate the announced length before it reads.
@@ -110,6 +126,36 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for BoundedDeserializer<'_, D>
     #[inline]
     fn is_human_readable(&self) -> bool {
         self.inner.is_human_readable()
+    }
+}
+
+/// Returns whether `V` is serde's own visitor for a `Vec<u8>`. Another visitor could build one from
+/// other elements. If serde renames the type, a test fails, and users only lose speed.
+#[inline]
+fn is_visitor_of_byte_list<V>() -> bool {
+    let name = type_name::<V>();
+    name.starts_with("serde_core::de::impls::") && name.ends_with("::VecVisitor<u8>")
+}
+
+/// Fills the `Vec<u8>` of serde's visitor from a string of bytes, within the limits for a list.
+struct ByteListVisitor<'a, V>(BoundedVisitor<'a, V, true>);
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for ByteListVisitor<'_, V> {
+    type Value = V::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.expecting(f)
+    }
+
+    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<V::Value, E> {
+        let BoundedVisitor { inner, level } = self.0;
+        let level = level.deeper().map_err(E::custom)?;
+        level.charge(bytes.len().saturating_mul(MIN_ELEMENT)).map_err(E::custom)?;
+
+        let mut value = inner.visit_seq(SeqDeserializer::new(std::iter::empty::<u8>()))?;
+        let list = castaway::cast!(&mut value, &mut Vec<u8>);
+        *list.map_err(|_| E::custom("a list of bytes has an unexpected type"))? = bytes.to_vec();
+        Ok(value)
     }
 }
 
@@ -228,7 +274,7 @@ impl<A, const HEAP: bool> BoundedAccess<'_, A, HEAP> {
         let size = const {
             match size_of::<T>() {
                 0 => 16,
-                1..4 => 4,
+                1..MIN_ELEMENT => MIN_ELEMENT,
                 size => size,
             }
         };
@@ -341,5 +387,49 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for DepthBounded<'_, A> {
     ) -> Result<V::Value, A::Error> {
         let level = self.level.deeper().map_err(A::Error::custom)?;
         self.inner.struct_variant(fields, BoundedVisitor::<V, false> { inner, level })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize;
+    use serde::de::value::BytesDeserializer;
+
+    use super::super::limits::ValueLimits;
+    use super::*;
+
+    /// Has bytes, but cannot pass them one by one.
+    struct OnlyBytes;
+
+    impl<'de> Deserializer<'de> for OnlyBytes {
+        type Error = serde::de::value::Error;
+
+        fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
+            BytesDeserializer::new(b"abc").deserialize_any(visitor)
+        }
+
+        fn is_human_readable(&self) -> bool {
+            false
+        }
+
+        serde::forward_to_deserialize_any! {
+            bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit
+            unit_struct newtype_struct seq tuple tuple_struct map struct enum identifier ignored_any
+        }
+    }
+
+    fn decode<'de, T: Deserialize<'de>>() -> Option<T> {
+        let decode = |level: NestingLevel<'_>| {
+            DepthBounded { inner: std::marker::PhantomData::<T>, level }.deserialize(OnlyBytes)
+        };
+        ValueLimits::UNTRUSTED.run(decode).unwrap().ok()
+    }
+
+    #[test]
+    fn only_lists_of_bytes_are_read_in_one_step() {
+        assert_eq!(decode::<Vec<u8>>().unwrap(), b"abc");
+        assert_eq!(*decode::<Box<[u8]>>().unwrap(), *b"abc");
+        assert_eq!(decode::<Vec<u16>>(), None);
+        assert_eq!(decode::<Vec<Vec<u8>>>(), None);
     }
 }

@@ -172,4 +172,22 @@ mod tests {
         let error = decode(10_000).unwrap_err().to_string();
         assert!(error.contains("of memory"), "{error}");
     }
+
+    /// A list of bytes is copied in one step, and a list of `i8` element by element.
+    #[test]
+    fn list_of_bytes_has_the_encoding_and_the_limits_of_other_lists() {
+        for len in [0, 1, 250, 251, 256, 257, 70_000] {
+            let bytes: Vec<u8> = (0..len).map(|n| n as u8).collect();
+            let signed: Vec<i8> = bytes.iter().map(|byte| byte.cast_signed()).collect();
+            let encoded = Bincode::encode(&Some(&bytes)).unwrap();
+            assert_eq!(encoded, Bincode::encode(&Some(signed)).unwrap());
+            assert_eq!(Bincode::decode(&encoded), Ok(Some(bytes)));
+            assert!(Bincode::decode::<Option<Vec<u8>>>(&encoded[..encoded.len() - 1]).is_err());
+
+            let limits = ValueLimits { memory: 1 << 10, ..ValueLimits::UNTRUSTED };
+            let of_bytes = Bincode::decode_within::<Option<Vec<u8>>>(&encoded, limits);
+            let of_signed = Bincode::decode_within::<Option<Vec<i8>>>(&encoded, limits);
+            assert_eq!(of_bytes.map(drop), of_signed.map(drop), "{len}");
+        }
+    }
 }

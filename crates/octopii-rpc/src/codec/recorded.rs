@@ -43,6 +43,7 @@ fn record<T>(write: impl Fn(NestingLevel<'_>) -> Result<T, Error>) -> Result<T, 
 impl Writable for RecordedValue {
     fn write(&self, sink: ValueSink<'_>, _: NestingLevel<'_>) -> Result<(), Error> {
         match sink {
+            ValueSink::Byte(_) => Err(Error::new("a recorded value is no byte")),
             ValueSink::Check(check) => {
                 let (parts, is_whole) = self.parts.as_ref().map_err(Error::new)?;
                 let is_checked = parts.iter().all(check) && *is_whole;

@@ -36,6 +36,8 @@ impl<T: Serialize + ?Sized> Writable for T {
 pub(crate) enum ValueSink<'a> {
     /// Refuses values that bincode would change.
     Bincode(&'a mut Vec<u8>),
+    /// Takes one element of a list of bytes, and nothing else.
+    Byte(&'a mut u8),
     Named(&'a mut Encoder<Name>),
     Json(&'a mut JsonEncoder),
     /// Gets the same parts as `Named`.
@@ -64,6 +66,7 @@ impl<'a, 'b> ValueSerializer<'a, 'b> {
             ValueSink::Bincode(out) => {
                 bincode::encode_into_writer(value, VecWriter(out), standard()).map_err(Error::new)
             }
+            ValueSink::Byte(_) => Err(Error::new("the value is no byte")),
             ValueSink::Named(encoder) => named(encoder),
             ValueSink::Fingerprint(fingerprinter) => fingerprinter.add_part(part, named),
             ValueSink::Json(json) if matches!(part, ValuePart::Plain(_)) => {
@@ -212,11 +215,12 @@ impl<'w, 'a, 'b> Serializer for &'w mut ValueSerializer<'a, 'b> {
         serialize_bytes(&[u8]) => bytes TypeInfo::Bytes
     }
 
-    /// A `Vec<u8>` passes each of its bytes, so the usual case needs no call.
+    /// A list of bytes passes each of them, so the usual case needs no call.
     #[inline]
     fn serialize_u8(self, byte: u8) -> WriteResult {
         match &mut self.sink {
             ValueSink::Bincode(out) => out.push(byte),
+            ValueSink::Byte(value) => **value = byte,
             ValueSink::Named(encoder) if byte < token::SMALL => encoder.out.push(byte),
             _ => return self.byte(byte),
         }
@@ -282,19 +286,11 @@ impl<'w, 'a, 'b> Serializer for &'w mut ValueSerializer<'a, 'b> {
         if type_name::<I::Item>() == "&u8"
             && let ValueSink::Bincode(out) = &mut parts.writer.sink
         {
-            // With a local writer and buffer, the compiler reduces this loop to a copy of each
-            // byte.
-            let mut local = std::mem::take(*out);
-            let start = local.len();
-            local.reserve(least);
-            for byte in elements {
-                byte.serialize(&mut ValueSerializer {
-                    sink: ValueSink::Bincode(&mut local),
-                    level: parts.level,
-                })?;
-            }
-            parts.count = local.len() - start;
-            **out = local;
+            let start = out.len();
+            let level = parts.level;
+            // Without an early exit, the compiler reduces this loop to one copy.
+            out.extend(elements.map(|byte| to_byte(&byte, level)));
+            parts.count = out.len() - start;
         } else {
             for element in elements.take(needed) {
                 parts.value(&element)?;
@@ -347,6 +343,15 @@ impl<'w, 'a, 'b> Serializer for &'w mut ValueSerializer<'a, 'b> {
     fn is_human_readable(&self) -> bool {
         matches!(self.sink, ValueSink::Named(_) | ValueSink::Json(_) | ValueSink::Fingerprint(_))
     }
+}
+
+/// Returns the value of a `&u8`, which generic code can reach only by serializing it.
+#[inline]
+fn to_byte(byte: &impl Serialize, level: NestingLevel<'_>) -> u8 {
+    let mut value = 0;
+    let written = byte.serialize(&mut ValueSerializer { sink: ValueSink::Byte(&mut value), level });
+    written.expect("a byte fits into this sink");
+    value
 }
 
 /// The values inside a list, map, tuple or struct.
