@@ -126,6 +126,24 @@ impl SystemSocket {
     }
 }
 
+impl SystemSocket {
+    /// Makes one system call. If that leaves buffers empty, it has drained the socket, which then
+    /// counts as not ready without a second call.
+    fn receive(&self, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize> {
+        let mut last_batch = None;
+        let received = self.io.try_io(Interest::READABLE, || {
+            let filled = self.state.recv((&self.io).into(), bufs, meta)?;
+            // Other systems return one datagram for each call.
+            if cfg!(target_os = "linux") && filled < bufs.len() {
+                last_batch = Some(filled);
+                return Err(ErrorKind::WouldBlock.into());
+            }
+            Ok(filled)
+        });
+        last_batch.map_or(received, Ok)
+    }
+}
+
 impl AsyncUdpSocket for SystemSocket {
     /// Returns a poller for one wait.
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
@@ -151,10 +169,7 @@ impl AsyncUdpSocket for SystemSocket {
         let count = self.buffers.load(Relaxed).min(bufs.len());
         let bufs = &mut bufs[..count];
         while self.io.poll_recv_ready(cx)?.is_ready() {
-            match self
-                .io
-                .try_io(Interest::READABLE, || self.state.recv((&self.io).into(), bufs, meta))
-            {
+            match self.receive(bufs, meta) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(_) => errors::read(&self.io, &self.closed_ports),
                 Ok(count) => {
