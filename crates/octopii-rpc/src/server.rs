@@ -50,8 +50,10 @@ pub struct ServerOptions {
     /// also read the response within this time or until the deadline of the call, whichever is
     /// later. With the default, the responses of small requests can wait for `stream_idle` instead.
     ///
-    /// The default of 10 s starts again as long as 1 % of the request, and at least 1 KiB, arrives
-    /// within it. Any other value limits the total time.
+    /// The default of 10 s starts again as long as 1 % of the request's length, and at least 1 KiB,
+    /// arrives within it. For up to an hour, the other requests over 8 KiB on the connection count
+    /// too. With the default, a message of a stream also waits for free memory until the deadline
+    /// of its call. Any other value limits the total time.
     pub request_timeout: Duration,
     /// Timeout for a caller that does not read a waiting response, or sends no request although the
     /// call cannot continue without one. Default: 5 min.

@@ -11,6 +11,9 @@ pub const ARRIVAL_PERIOD: Duration = Duration::from_secs(10);
 const PARTS: usize = 100;
 const MIN_PROGRESS: usize = 1 << 10;
 
+/// Number of periods in which only other content of the same peer need arrive. They make an hour.
+pub(crate) const MAX_PERIODS_IN_QUEUE: u32 = 360;
+
 /// Bytes per second that a working link leaves to one task: a quarter of 64 kbit/s.
 const SLOWEST_RATE: u64 = 2_000;
 

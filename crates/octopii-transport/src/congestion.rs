@@ -5,10 +5,12 @@
 //! - [`loss`] tolerates random loss, which makes the algorithms of quinn slow on long paths.
 //! - [`cross_traffic`] detects other flows on the path. Beside them, the limit is higher.
 //! - [`probe`] detects the end of an interruption.
+//! - [`demand`] tells whether calls wait behind bulk data. Beside them, the limit is lower.
 //! - [`acks`] keeps two full windows from blocking each other.
 
 pub(crate) mod acks;
 mod cross_traffic;
+pub(crate) mod demand;
 pub(crate) mod load;
 mod loss;
 mod path;
@@ -18,17 +20,19 @@ mod round;
 mod window;
 
 use std::any::Any;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics};
 use quinn_proto::RttEstimator;
 
+use crate::connection::link_shares::LinkShares;
 use crate::socket::jumbo::PeerDistance;
 use crate::socket::tunnels::{DatagramPath, PathSwitch, SelectedPath, SentTotals};
 use crate::{Congestion, Tunnels};
 use acks::{AckWindowBypass, ArrivalCounter};
+use demand::{DemandMeter, LatencyDemand, WriteCounts};
 use load::{LinkLoad, LoadMeter};
 use path::SHORT_PATH_LIMIT;
 use probe::ProbeAllowance;
@@ -50,10 +54,12 @@ const SMALL_WINDOW_DATAGRAMS: u64 = 12;
 /// Least initial window on a route with jumbo frames, in bytes. It holds three of them.
 const JUMBO_WINDOW: u64 = 27_000;
 
-/// The queue stays short while other streams write this often in a period beside a transfer.
-/// Heartbeats do, at intervals of 150 ms, but not the reports of a fetch, at 200 ms.
-const BUSY_WRITES: u32 = 6;
-const BUSY_PERIOD: Duration = Duration::from_secs(1);
+/// What the streams of a connection share with its controller.
+#[derive(Debug, Default)]
+pub(crate) struct StreamSignals {
+    pub(crate) shares: LinkShares,
+    pub(crate) writes: WriteCounts,
+}
 
 /// What an endpoint tells the controllers of all its connections.
 #[derive(Debug, Clone, Default)]
@@ -126,13 +132,17 @@ pub(crate) fn proven_rate(quic: &quinn::Connection) -> f64 {
 /// Returns whether calls or heartbeats run beside a transfer, so that its queue must stay short.
 pub(crate) fn is_busy(quic: &quinn::Connection) -> bool {
     let controller = quic.congestion_state().into_any().downcast::<PathController>();
-    controller.is_ok_and(|controller| controller.is_busy())
+    controller.is_ok_and(|controller| controller.demand.current != LatencyDemand::None)
 }
 
-/// Counts a write that can wait behind a transfer.
-pub(crate) fn wrote_beside_transfer(quic: &quinn::Connection) {
-    if let Ok(controller) = quic.congestion_state().into_any().downcast::<PathController>() {
-        controller.other_writes.fetch_add(1, Relaxed);
+/// Connects the controller of a connection to its streams. quinn builds a new controller when the
+/// peer moves to another address, so this must be repeated from time to time.
+pub(crate) fn attach(quic: &quinn::Connection, streams: &Arc<StreamSignals>) {
+    let Ok(controller) = quic.congestion_state().into_any().downcast::<PathController>() else {
+        return;
+    };
+    if controller.streams.set(Arc::clone(streams)).is_ok() {
+        streams.shares.set_window(controller.window.get());
     }
 }
 
@@ -182,9 +192,8 @@ impl ControllerFactory for PathControllerFactory {
             probe: ProbeAllowance::new(now),
             meter: LoadMeter::default(),
             acks: AckWindowBypass::new(self.signals.arrivals.clone()),
-            other_writes: Arc::default(),
-            counted_since: now,
-            was_busy: false,
+            streams: Arc::default(),
+            demand: DemandMeter::new(now),
             factory: self,
         })
     }
@@ -205,17 +214,14 @@ struct PathController {
     probe: ProbeAllowance,
     acks: AckWindowBypass,
     meter: LoadMeter,
-    /// Writes beside a transfer in this period. Shared with the clones, because quinn hands out
-    /// nothing else.
-    other_writes: Arc<AtomicU32>,
-    counted_since: Instant,
-    /// Whether the previous period had [`BUSY_WRITES`].
-    was_busy: bool,
+    /// Shared with the clones, because quinn hands out nothing else.
+    streams: Arc<OnceLock<Arc<StreamSignals>>>,
+    demand: DemandMeter,
 }
 
 impl PathController {
-    fn is_busy(&self) -> bool {
-        self.was_busy || self.other_writes.load(Relaxed) >= BUSY_WRITES
+    fn small_calls(&self) -> u32 {
+        self.streams.get().map_or(0, |streams| streams.writes.small_calls())
     }
 
     /// Returns whether a packet from this time has taken another path than the current one.
@@ -254,15 +260,18 @@ impl PathController {
         let stays_in_tunnel =
             self.position.is_some_and(|position| position.path == DatagramPath::Tunnel);
         let least = if stays_in_tunnel { SHORT_PATH_LIMIT } else { 0 };
-        self.window.update_limit(self.is_busy(), least);
+        self.window.update_limit(self.demand.current, least);
     }
 }
 
 impl Controller for PathController {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
         self.probe.sent(now, bytes);
-        self.acks.sent();
+        self.acks.sent(self.small_calls());
         self.window.inner.on_sent(now, bytes, last_packet_number);
+        if let Some(streams) = self.streams.get() {
+            streams.shares.sent(bytes);
+        }
     }
 
     fn on_ack(
@@ -293,14 +302,16 @@ impl Controller for PathController {
         app_limited: bool,
         largest_acked: Option<u64>,
     ) {
-        if now >= self.counted_since + BUSY_PERIOD {
-            self.counted_since = now;
-            self.was_busy = self.other_writes.swap(0, Relaxed) >= BUSY_WRITES;
+        if let Some(streams) = self.streams.get() {
+            self.demand.update(now, &streams.writes);
         }
         self.follow_switch(now);
         self.update_limit();
         self.probe.set_in_flight(in_flight);
         self.window.inner.on_end_acks(now, in_flight, app_limited, largest_acked);
+        if let Some(streams) = self.streams.get() {
+            streams.shares.acknowledged(self.window.get(), in_flight, app_limited);
+        }
     }
 
     fn on_congestion_event(
@@ -340,7 +351,7 @@ impl Controller for PathController {
         window += self.factory.switch.as_ref().map_or(0, |switch| switch.dropped_probe());
 
         let mtu = self.mtu.into();
-        let window = self.acks.extend(window, self.probe.in_flight(), mtu);
+        let window = self.acks.extend(window, self.probe.in_flight(), mtu, self.small_calls());
         self.probe.extend(window, mtu, || tokio::time::Instant::now().into_std())
     }
 

@@ -334,10 +334,15 @@ async fn write(lane: &Lane, mut send: SendStream) -> LaneEnd {
     // One timer for the whole lane. A timer for each call would cost more than writing the call.
     let mut next_check = std::pin::pin!(sleep(IDLE));
     let mut last_check = None;
+    // Whether the latest write has found several calls in progress.
+    let mut is_crowded = false;
     loop {
         let (unwritten, closed) = {
             let mut state = lane.state.lock();
             state.written_id = state.last_id;
+            if !state.unwritten.is_empty() {
+                is_crowded = state.waiting.len() > 1;
+            }
             (state.unwritten.split().freeze(), state.closed)
         };
         if closed {
@@ -362,8 +367,10 @@ async fn write(lane: &Lane, mut send: SendStream) -> LaneEnd {
                 }
             }
             // Lets other callers add their requests to the same write.
-            tokio::task::yield_now().await;
-        } else if send.write_chunk(unwritten).await.is_err() {
+            if is_crowded {
+                tokio::task::yield_now().await;
+            }
+        } else if send.write_small_calls(&mut [unwritten]).await.is_err() {
             // The reader receives the reason from the peer. Until then, new calls use another lane.
             lane.state.lock().closed = true;
             std::future::pending::<()>().await;

@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::{FutureExt, OptionFuture};
 use futures_util::stream::{BoxStream, StreamExt};
 use octopii_transport::StreamKind;
+use octopii_transport::internal::ARRIVAL_PERIOD;
 use octopii_transport::{
     Connection, Executor, Incoming, NodeId, RecvStream, SendStream, StreamError,
 };
@@ -289,7 +290,10 @@ async fn next_request(
         return Ok(None);
     };
     let memory = if len > INLINE {
-        Some(shared.admission.reserve_within(peer, len, options.request_timeout).await?)
+        // The memory waits for the handlers of other calls, which is no silence of this caller.
+        let is_total = options.request_timeout != ARRIVAL_PERIOD;
+        let limit = if is_total { options.request_timeout } else { options.max_stream_deadline };
+        Some(shared.admission.reserve_within(peer, len, limit).await?)
     } else {
         None
     };
@@ -396,12 +400,10 @@ async fn respond_with_stream(
         }
         let last = end.is_some();
         let mut parts = [batch.split().freeze(), large.or(end).unwrap_or_default()];
-        match timeout_at(
-            deadline,
-            timeout(shared.options.stream_idle, send.write_chunks(&mut parts)),
-        )
-        .await
-        {
+        let is_small_calls = false;
+        let writing =
+            send.write_unless_unread(&mut parts, is_small_calls, shared.options.stream_idle);
+        match timeout_at(deadline, writing).await {
             Ok(Ok(Ok(()))) => {}
             // A caller that does not read cannot receive the reason.
             Ok(Ok(Err(_)) | Err(_)) | Err(_) => return Err(AbortReason::Gone),

@@ -53,14 +53,13 @@ pub(super) async fn serve(
     let mut written = is_served.then(Instant::now);
     let mut held = BatchPermits::default();
     loop {
-        while let Some(mut parts) = lane.queue.take(&mut held) {
+        while let Some(batch) = lane.queue.take(&mut held) {
             for id in held.ended.drain(..) {
                 lane.running.tasks.remove(&id);
             }
             // If the caller reads no responses, the lane ends with all its calls.
-            match timeout(write_limit(&shared.options), send.write_chunks(&mut parts)).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) | Err(_) => return,
+            if !batch.write(&mut send, write_limit(&shared.options)).await {
+                return;
             }
             held.permits.clear();
             written = Some(Instant::now());
@@ -287,6 +286,30 @@ struct BatchPermits {
     ended: Vec<u32>,
 }
 
+/// The next data of a lane.
+struct ResponseBatch {
+    small: Bytes,
+    /// The head and the content of one part of a long response, or nothing.
+    part: [Bytes; 2],
+}
+
+impl ResponseBatch {
+    /// Returns false if the caller is gone, or has made no room within the `limit`.
+    async fn write(mut self, send: &mut SendStream, limit: Duration) -> bool {
+        // They are two writes, because the link treats small calls and large bodies differently.
+        let small = std::slice::from_mut(&mut self.small);
+        for (data, is_small_calls) in [(small, true), (&mut self.part[..], false)] {
+            if data[0].is_empty() {
+                continue;
+            }
+            if !matches!(send.write_unless_unread(data, is_small_calls, limit).await, Ok(Ok(()))) {
+                return false;
+            }
+        }
+        true
+    }
+}
+
 struct LargeResponse {
     id: u32,
     rest: Bytes,
@@ -332,15 +355,16 @@ impl ResponseQueue {
     }
 
     /// Returns the next data to write: all small responses, and one part of a long one.
-    fn take(&self, held: &mut BatchPermits) -> Option<[Bytes; 2]> {
+    fn take(&self, held: &mut BatchPermits) -> Option<ResponseBatch> {
         let mut state = self.state.lock();
         std::mem::swap(&mut state.ended, &mut held.ended);
-        let mut piece = Bytes::new();
+        let small = state.small.split().freeze();
+        let mut part = [Bytes::new(), Bytes::new()];
         if let Some(mut large) = state.large.pop_front() {
             let len = large.rest.len().min(MAX_LANE_PART);
             let last = len == large.rest.len();
             put_lane_response(large.id, last, len, &mut state.small);
-            piece = large.rest.split_to(len);
+            part = [state.small.split().freeze(), large.rest.split_to(len)];
             if last {
                 state.permits.extend(large.permit);
             } else {
@@ -349,7 +373,7 @@ impl ResponseQueue {
         }
         // `held.permits` is empty since the last batch was written. Swapping reuses its memory.
         std::mem::swap(&mut state.permits, &mut held.permits);
-        let small = state.small.split().freeze();
-        (!small.is_empty()).then_some([small, piece])
+        let is_empty = small.is_empty() && part[0].is_empty();
+        (!is_empty).then_some(ResponseBatch { small, part })
     }
 }

@@ -24,6 +24,7 @@ mod response_metadata;
 mod retry;
 mod samples;
 mod services;
+mod sharing;
 mod shutdown;
 mod slow_links;
 mod streams;

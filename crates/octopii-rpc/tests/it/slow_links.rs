@@ -53,7 +53,8 @@ async fn request_that_keeps_arriving_has_the_deadline_of_its_caller() {
 async fn explicit_request_timeout_limits_the_total_time() {
     for request_timeout in [Duration::from_secs(9), total_limit(Duration::from_secs(10))] {
         let options = ServerOptions { request_timeout, ..ServerOptions::default() };
-        for outcome in call_slowly(options).await {
+        // The first body has half of the link, and arrives in time.
+        for outcome in call_slowly(options).await.into_iter().skip(1) {
             assert!(outcome.unwrap_err().message.contains("timed out receiving"));
         }
     }

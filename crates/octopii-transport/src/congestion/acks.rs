@@ -1,11 +1,12 @@
-//! Lets acknowledgements pass a full congestion window.
+//! Lets acknowledgements and small calls pass a full congestion window.
 //!
 //! While data waits for the window, quinn sends nothing, not even acknowledgements. If both sides
 //! of a connection fill their windows at the same time, each waits for the other until a timeout of
 //! 25 ms or more.
 //!
 //! [`AckWindowBypass`] permits one more packet after datagrams have arrived. That packet carries
-//! the acknowledgements.
+//! the acknowledgements. A small call gets such a packet too, or it would wait for the
+//! acknowledgement that makes room for a transfer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,20 +35,24 @@ pub(super) struct AckWindowBypass {
     arrivals: ArrivalCounter,
     /// The arrivals before the latest packet was sent.
     answered: u64,
+    /// The count of small calls at that time.
+    sent_calls: u32,
 }
 
 impl AckWindowBypass {
     pub(super) fn new(arrivals: ArrivalCounter) -> Self {
-        Self { answered: arrivals.total(), arrivals }
+        Self { answered: arrivals.total(), arrivals, sent_calls: 0 }
     }
 
-    pub(super) fn sent(&mut self) {
+    pub(super) fn sent(&mut self, calls: u32) {
         self.answered = self.arrivals.total();
+        self.sent_calls = calls;
     }
 
-    /// Returns the window with room for one packet, if that may have something to acknowledge.
-    pub(super) fn extend(&self, window: u64, in_flight: u64, mtu: u64) -> u64 {
-        if self.arrivals.total() == self.answered {
+    /// Returns the window with room for one packet, if that may have something to acknowledge, or
+    /// if the count of small `calls` has changed.
+    pub(super) fn extend(&self, window: u64, in_flight: u64, mtu: u64, calls: u32) -> u64 {
+        if self.arrivals.total() == self.answered && calls == self.sent_calls {
             return window;
         }
         // Acknowledgements count as arrivals too, so on a slow link, all of this room stays in use.
@@ -71,9 +76,9 @@ mod tests {
         // Returns the number of packets that quinn would send.
         let mut fill = || {
             let before = in_flight;
-            while in_flight + mtu < room.extend(window, in_flight, mtu) {
+            while in_flight + mtu < room.extend(window, in_flight, mtu, 0) {
                 in_flight += mtu;
-                room.sent();
+                room.sent(0);
             }
             (in_flight - before) / mtu
         };

@@ -19,6 +19,9 @@ use super::round::RoundStats;
 const SHORT_PATH_SECONDS: f64 = 0.02;
 pub(super) const SHORT_PATH_LIMIT: u64 = 256 << 10;
 
+/// The same time beside small calls. It covers the wake-up of the receiver.
+const CALL_QUEUE_SECONDS: f64 = 0.000_2;
+
 /// The slack is one round trip, or this many seconds if they are more, up to [`MAX_SLACK`] bytes.
 ///
 /// It keeps a mobile link busy when its rate jumps. On a short path, the two ends would otherwise
@@ -158,8 +161,15 @@ impl PathEstimator {
     /// Returns the maximum number of bytes in flight.
     pub(super) fn limit(&self) -> u64 {
         let startup = if self.is_steady() || self.is_full { 0 } else { self.content(STARTUP_GAIN) };
-        let steady = (GAIN * self.peak_rate.get() * self.min_rtt) as u64;
-        self.min_limit().max(startup).max(steady)
+        self.limit_covering(SHORT_PATH_SECONDS).max(startup)
+    }
+
+    /// Returns the same limit beside small calls. On a near path, it costs up to a tenth of the
+    /// rate. Rounds are short there, so the rate grows fast enough without the gain of the start,
+    /// which each noisy measurement would bring back.
+    pub(super) fn limit_beside_calls(&self) -> u64 {
+        let is_near = self.min_rtt < SLACK;
+        if is_near { self.limit_covering(CALL_QUEUE_SECONDS) } else { self.limit() }
     }
 
     /// Returns the same limit for a connection on which nothing urgent waits behind bulk data.
@@ -194,9 +204,11 @@ impl PathEstimator {
         rtt.as_secs_f64() > GAIN * self.min_rtt + SLACK
     }
 
-    fn min_limit(&self) -> u64 {
-        let carried = (self.rate.get() * SHORT_PATH_SECONDS) as u64;
-        carried.min(SHORT_PATH_LIMIT).max(self.first_limit.unwrap_or(0))
+    /// Returns the limit that covers the path, and at least these `seconds` of its rate.
+    fn limit_covering(&self, seconds: f64) -> u64 {
+        let steady = (GAIN * self.peak_rate.get() * self.min_rtt) as u64;
+        let carried = ((self.rate.get() * seconds) as u64).min(SHORT_PATH_LIMIT);
+        carried.max(self.first_limit.unwrap_or(0)).max(steady)
     }
 
     fn content(&self, gain: f64) -> u64 {

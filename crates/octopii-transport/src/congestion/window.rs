@@ -7,6 +7,7 @@ use quinn::congestion::{Controller, ControllerFactory, CubicConfig, NewRenoConfi
 use quinn_proto::RttEstimator;
 
 use super::cross_traffic::CrossTraffic;
+use super::demand::LatencyDemand;
 use super::loss::LossClassifier;
 use super::path::PathEstimator;
 use super::round::{RoundCounter, RoundStats};
@@ -15,6 +16,10 @@ use crate::Congestion;
 /// Lowest limit, in datagrams. The limit of the path has this surplus too: on a slow link, the
 /// shortest round trip is that of a small packet, and leaves no room for a full one.
 const MIN_DATAGRAMS: u64 = 4;
+
+/// Lowest limit on a fast link, in datagrams. With fewer, a full window would wait for a delayed
+/// acknowledgement (`ACK_THRESHOLD`).
+const ACKED_DATAGRAMS: u64 = 13;
 
 /// Least round-trip time of a tunnel. Its datagrams pass other processes, which have to wait for a
 /// processor when the tunnel is busy.
@@ -113,16 +118,27 @@ impl PathWindow {
         self.losses.has_queue()
     }
 
-    /// Computes the limit of the path. `is_busy` is whether calls run beside a transfer, and
-    /// `least` is a lower bound.
-    pub(super) fn update_limit(&mut self, is_busy: bool, least: u64) {
+    /// Computes the limit of the path. `least` is a lower bound.
+    pub(super) fn update_limit(&mut self, demand: LatencyDemand, least: u64) {
         let limit = match (self.cross_traffic.test_limit(), self.cross_traffic.shared_rtt()) {
             (Some(limit), _) => limit.max(self.min_limit() / 2),
             (None, Some(rtt)) => self.path.competing_limit(rtt) + self.min_limit(),
-            (None, None) if is_busy => self.path.limit() + self.min_limit(),
-            (None, None) => self.path.limit_with_slack() + self.min_limit(),
+            (None, None) => self.limit_alone(demand),
         };
         self.limit = limit.max(least);
+    }
+
+    /// Returns the limit without other flows on the path.
+    fn limit_alone(&self, demand: LatencyDemand) -> u64 {
+        let usual = self.path.limit() + self.min_limit();
+        match demand {
+            LatencyDemand::None => self.path.limit_with_slack() + self.min_limit(),
+            LatencyDemand::Moderate => usual,
+            LatencyDemand::SmallCalls => {
+                let short = self.path.limit_beside_calls() + self.min_limit();
+                short.max(ACKED_DATAGRAMS * u64::from(self.mtu)).min(usual)
+            }
+        }
     }
 
     pub(super) fn set_mtu(&mut self, mtu: u16) {

@@ -21,6 +21,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::congestion::{self, StreamSignals};
+use crate::connection::link_shares::LinkShares;
+
 /// Offset in the report for a stream that its reader has dropped.
 const DROPPED: u64 = u64::MAX;
 
@@ -42,6 +45,9 @@ const SHORT_PATH: Duration = Duration::from_millis(2);
 #[derive(Debug)]
 pub(crate) struct FlowCredit {
     quic: quinn::Connection,
+    streams: Arc<StreamSignals>,
+    /// Bytes of large requests and messages that this node has read.
+    request_bytes: AtomicU64,
     send_window: u64,
     unread: Mutex<UnreadBytes>,
     freed: Notify,
@@ -122,8 +128,12 @@ pub(crate) fn shared_send_window(send_window: u64) -> u64 {
 
 impl FlowCredit {
     pub(crate) fn new(quic: quinn::Connection, send_window: u64, streams: u32) -> Arc<Self> {
+        let signals = Arc::default();
+        congestion::attach(&quic, &signals);
         Arc::new(Self {
             quic,
+            streams: signals,
+            request_bytes: AtomicU64::new(0),
             send_window,
             unread: Mutex::new(UnreadBytes {
                 streams: BTreeMap::new(),
@@ -138,6 +148,19 @@ impl FlowCredit {
             max_reports: MAX_REPORTS.saturating_add((streams as usize).saturating_mul(2)),
             due: Notify::new(),
         })
+    }
+
+    /// Keeps the grants of the link flowing, until the connection ends.
+    pub(crate) async fn share_link(&self) {
+        tokio::select! {
+            _ = self.quic.closed() => {}
+            () = self.streams.shares.watch_idle() => {}
+        }
+    }
+
+    /// Follows quinn to a new congestion controller.
+    pub(crate) fn attach_to_controller(&self) {
+        congestion::attach(&self.quic, &self.streams);
     }
 
     /// Starts to limit the streams to a peer with this `window`. `streams` is the sum of both
@@ -216,13 +239,14 @@ pub(crate) struct SendAccount {
     id: u64,
     written: u64,
     is_bulk: bool,
-    is_transfer: bool,
+    pub(crate) is_transfer: bool,
     /// Whether [`FlowCredit::short_backlog`] applies.
     pub(crate) has_short_backlog: bool,
     /// Whether the stream carries reports about other streams.
     pub(crate) is_reporting: bool,
-    /// Whether the stream can use all of the send window. Unary calls leave an eighth.
-    is_urgent: bool,
+    /// Whether the stream needs no grants, and can use all of the send window. Other streams leave
+    /// an eighth.
+    pub(crate) is_urgent: bool,
 }
 
 impl SendAccount {
@@ -252,8 +276,8 @@ impl SendAccount {
         }
     }
 
-    pub(crate) fn set_urgent(&mut self) {
-        self.is_urgent = true;
+    pub(crate) fn shares(&self) -> &LinkShares {
+        &self.credit.streams.shares
     }
 
     /// Returns the number of bytes that a bulk stream can write now, and `None` for other streams.
@@ -273,7 +297,7 @@ impl SendAccount {
         }
     }
 
-    /// Runs `write` with the part of the send window that bulk streams cannot use.
+    /// Runs `write` with the part of the send window that the content of transfers cannot use.
     pub(crate) fn with_reserve<T>(&self, write: impl FnOnce() -> T) -> T {
         let FlowCredit { quic, send_window, .. } = &*self.credit;
         quic.set_send_window(if self.is_urgent {
@@ -291,11 +315,22 @@ impl SendAccount {
         if self.is_bulk {
             self.credit.unread.lock().update(self.id, |stream| stream.written = self.written);
         }
-        if !self.is_transfer
-            && !self.is_reporting
-            && self.credit.transfers.load(Ordering::Relaxed) > 0
-        {
-            crate::congestion::wrote_beside_transfer(&self.credit.quic);
+        if self.is_urgent {
+            self.shares().wrote_urgent(bytes as u64);
+        } else {
+            self.shares().wrote();
+        }
+    }
+
+    /// Tells the congestion controller of a write that can wait behind bulk data.
+    pub(crate) fn note_write(&self, is_small_calls: bool) {
+        if self.is_transfer || self.is_reporting {
+            return;
+        }
+        let is_small_calls = is_small_calls && !self.is_urgent;
+        let has_transfers = self.credit.transfers.load(Ordering::Relaxed) > 0;
+        if has_transfers || is_small_calls {
+            self.credit.streams.writes.count(is_small_calls);
         }
     }
 
@@ -331,11 +366,26 @@ pub(crate) struct RecvAccount {
     read: u64,
     reported: u64,
     is_bulk: bool,
+    /// Whether the bytes belong to a large request or message.
+    pub(crate) is_in_request: bool,
 }
 
 impl RecvAccount {
     pub(crate) fn new(credit: &Arc<FlowCredit>, id: quinn::StreamId) -> Self {
-        Self { credit: Arc::clone(credit), id: id.into(), read: 0, reported: 0, is_bulk: false }
+        Self {
+            credit: Arc::clone(credit),
+            id: id.into(),
+            read: 0,
+            reported: 0,
+            is_bulk: false,
+            is_in_request: false,
+        }
+    }
+
+    /// Returns the bytes of large requests and messages that all streams of the connection have
+    /// read.
+    pub(crate) fn request_bytes(&self) -> u64 {
+        self.credit.request_bytes.load(Ordering::Relaxed)
     }
 
     /// Starts the reports.
@@ -346,6 +396,9 @@ impl RecvAccount {
 
     pub(crate) fn read(&mut self, bytes: usize) {
         self.read += bytes as u64;
+        if self.is_in_request {
+            self.credit.request_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
         if self.is_bulk && self.read - self.reported >= self.credit.step.load(Ordering::Relaxed) {
             self.reported = self.read;
             self.credit.report(self.id, self.read);

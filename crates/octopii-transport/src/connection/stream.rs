@@ -43,18 +43,6 @@ impl StreamKind {
     pub(crate) fn index(self) -> usize {
         self as usize - 1
     }
-
-    /// Returns the send priority of this kind. On a busy connection, Raft comes first and bulk data
-    /// last.
-    ///
-    /// Calls have quinn's default priority 0, so that most streams need no change of priority.
-    pub(crate) fn priority(self) -> i32 {
-        match self {
-            Self::Raft => 1,
-            Self::Rpc | Self::Message => DEFAULT_PRIORITY,
-            Self::Transfer | Self::Tree => -1,
-        }
-    }
 }
 
 /// Error of a stream.
@@ -94,8 +82,6 @@ pub enum StreamError {
         limit: usize,
     },
 }
-
-const DEFAULT_PRIORITY: i32 = 0;
 
 /// Error code of a stream that was dropped before it was finished.
 const ABANDONED: u32 = 0;

@@ -125,6 +125,7 @@ async fn sample(shared: Arc<EndpointShared>) {
         let now = Instant::now();
         for connection in shared.connections.live() {
             connection.state().sampler.update(&connection.all_stats(), now);
+            connection.state().credit.attach_to_controller();
             renewals::review(&shared, &connection).await;
         }
     }

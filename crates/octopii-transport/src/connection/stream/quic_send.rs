@@ -1,15 +1,22 @@
-//! The sending half of a QUIC stream, with its share of the connection's windows.
+//! The sending half of a QUIC stream, with its share of the connection's windows and of its link.
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use futures_util::FutureExt;
+use tokio::sync::oneshot;
 
 use super::{ABANDONED, StreamError, code_of, lost, write_error};
 use crate::connection::activity::ActivityGuard;
 use crate::connection::credit::SendAccount;
+use crate::connection::link_shares::{Grant, SMALL_WRITE, WriteSize, WriteTicket};
+
+/// quinn's priority for each step of the application's. The large writes lie between 0 and -1, in
+/// the order of their grants. Small writes have quinn's default, so most streams need no change.
+const PRIORITY_STEP: i32 = 1 << 20;
 
 /// Dropping this before [`finish`](Self::finish) resets the stream.
 #[derive(Debug)]
@@ -17,8 +24,22 @@ pub(crate) struct QuicSend {
     inner: quinn::SendStream,
     done: bool,
     written: u64,
+    /// The class of the latest write.
+    class: WriteClass,
+    /// Whether the priority stays as it was set, instead of following the class.
+    has_fixed_priority: AtomicBool,
+    /// Whether the latest write waits for a grant, or was cancelled during that wait.
+    pub(super) waits_for_link: bool,
     pub(super) account: Option<SendAccount>,
     _in_use: Option<ActivityGuard>,
+}
+
+/// How a write shares the link; see [`link_shares`](crate::connection::link_shares).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WriteClass {
+    Urgent,
+    Granted(WriteSize),
+    TransferContent,
 }
 
 impl QuicSend {
@@ -27,7 +48,16 @@ impl QuicSend {
         account: Option<SendAccount>,
         in_use: Option<ActivityGuard>,
     ) -> Self {
-        Self { inner, done: false, written: 0, account, _in_use: in_use }
+        Self {
+            inner,
+            done: false,
+            written: 0,
+            class: WriteClass::Granted(WriteSize::Small),
+            has_fixed_priority: AtomicBool::new(false),
+            waits_for_link: false,
+            account,
+            _in_use: in_use,
+        }
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -39,52 +69,140 @@ impl QuicSend {
         self.written
     }
 
-    /// Writes several buffers in order without copying them. Not cancel-safe.
+    /// Writes several buffers in order without copying them. A dropped call leaves the unwritten
+    /// bytes in `data`.
     pub(crate) async fn write_chunks(&mut self, data: &mut [Bytes]) -> Result<(), StreamError> {
-        while data.iter().any(|part| !part.is_empty()) {
-            match poll_fn(|cx| self.poll_write(cx, data)).await {
-                Ok(0) => self.wait_for_room().boxed().await?,
-                Ok(written) => {
-                    self.written += written as u64;
-                    self.account.iter_mut().for_each(|account| account.wrote(written));
-                }
-                Err(error) => {
-                    self.discarded();
-                    return Err(write_error(error));
-                }
+        self.write(data, false).await
+    }
+
+    /// Like [`write_chunks`](Self::write_chunks). A batch of small calls is a small write at any
+    /// length.
+    pub(super) async fn write(
+        &mut self,
+        data: &mut [Bytes],
+        is_small_calls: bool,
+    ) -> Result<(), StreamError> {
+        self.classify(is_small_calls || total_len(data) <= SMALL_WRITE as u64);
+        if let Some(account) = &self.account {
+            account.note_write(is_small_calls);
+        }
+
+        let mut ticket = WriteTicket::default();
+        while let left @ 1.. = total_len(data) {
+            let room = self.room();
+            if room == 0 {
+                self.wait_for_room().boxed().await?;
+                continue;
             }
+            let allowed = match self.request_grant(left.min(room), &mut ticket) {
+                Grant::Now(len) => len,
+                Grant::Later(grant) => self.wait_for_grant(grant).boxed().await?,
+            };
+            self.keep_order();
+            self.write_granted(data, allowed).await?;
         }
         Ok(())
     }
 
-    /// Writes the start of `data` and removes it there. Returns its length, or 0 if the account has
-    /// no room.
+    /// Sets the class for the next write. A priority applies to all unsent bytes of a stream, so
+    /// that of a transfer never rises again.
+    fn classify(&mut self, is_small: bool) {
+        self.waits_for_link = false;
+        let Some(account) = &self.account else { return };
+        let class = match self.class {
+            _ if account.is_urgent => WriteClass::Urgent,
+            WriteClass::TransferContent => WriteClass::TransferContent,
+            _ if is_small => WriteClass::Granted(WriteSize::Small),
+            _ if account.is_transfer => WriteClass::TransferContent,
+            _ => WriteClass::Granted(WriteSize::Large),
+        };
+        if std::mem::replace(&mut self.class, class) == class {
+            return;
+        }
+        match class {
+            WriteClass::Urgent => self.prioritize(PRIORITY_STEP),
+            WriteClass::Granted(WriteSize::Small) => self.prioritize(0),
+            WriteClass::Granted(WriteSize::Large) => {}
+            WriteClass::TransferContent => self.prioritize(-PRIORITY_STEP),
+        }
+    }
+
+    /// Puts a large write behind the earlier ones. In turns, all requests would arrive together, so
+    /// that the two directions of the link would never be busy at once.
+    fn keep_order(&self) {
+        if let Some(account) = &self.account
+            && self.class == WriteClass::Granted(WriteSize::Large)
+        {
+            let position = account.shares().next_position() % (PRIORITY_STEP as u32 - 1);
+            self.prioritize(-1 - position as i32);
+        }
+    }
+
+    fn prioritize(&self, priority: i32) {
+        if !self.has_fixed_priority.load(Relaxed) {
+            // An error means that the stream is closed.
+            let _ = self.inner.set_priority(priority);
+        }
+    }
+
+    fn request_grant(&self, len: u64, ticket: &mut WriteTicket) -> Grant {
+        match (&self.account, self.class) {
+            (Some(account), WriteClass::Granted(size)) => {
+                account.shares().request(size, len, ticket)
+            }
+            _ => Grant::Now(len),
+        }
+    }
+
+    /// Returns the number of bytes that the peer may leave unread.
+    fn room(&self) -> u64 {
+        self.account.as_ref().and_then(SendAccount::room).unwrap_or(u64::MAX)
+    }
+
+    /// Writes at most `granted` bytes from the start of `data`, and removes them there.
+    async fn write_granted(&mut self, data: &mut [Bytes], granted: u64) -> Result<(), StreamError> {
+        let mut left = granted;
+        while left > 0 {
+            let written = poll_fn(|cx| self.poll_write(cx, data, left)).await;
+            let written = written.inspect_err(|_| self.discarded()).map_err(write_error)?;
+            if written == 0 {
+                break;
+            }
+            self.written += written as u64;
+            self.account.iter_mut().for_each(|account| account.wrote(written));
+            left -= written as u64;
+        }
+        Ok(())
+    }
+
+    /// Makes one write of at most `max` bytes. Returns their number, or 0 if other streams have
+    /// taken the room meanwhile.
     fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
         data: &mut [Bytes],
+        max: u64,
     ) -> Poll<Result<usize, quinn::WriteError>> {
+        let max = max.min(self.room());
+        if max == 0 {
+            return Poll::Ready(Ok(0));
+        }
+
         let mut write =
             |parts: &mut [Bytes]| pin!(self.inner.write_chunks(parts)).poll(cx).map_ok(|w| w.bytes);
-        let Some(account) = &self.account else { return write(data) };
-        match account.room() {
-            None => match write(data) {
-                Poll::Pending => account.with_reserve(|| write(data)),
-                written => written,
-            },
-            Some(0) => Poll::Ready(Ok(0)),
-            Some(room) if data.iter().map(|part| part.len() as u64).sum::<u64>() <= room => {
-                write(data)
-            }
-            Some(room) => {
-                let first =
-                    data.iter_mut().find(|part| !part.is_empty()).expect("data exceeds the room");
-                let written =
-                    ready!(write(&mut [first.slice(..room.min(first.len() as u64) as usize)]))?;
-                first.advance(written);
-                Poll::Ready(Ok(written))
-            }
+        let reserve = self.account.as_ref().filter(|_| self.class != WriteClass::TransferContent);
+        let mut write = |parts: &mut [Bytes]| match (write(parts), reserve) {
+            (Poll::Pending, Some(account)) => account.with_reserve(|| write(parts)),
+            (written, _) => written,
+        };
+        if total_len(data) <= max {
+            return write(data);
         }
+
+        let first = data.iter_mut().find(|part| !part.is_empty()).expect("data exceeds the limit");
+        let written = ready!(write(&mut [first.slice(..max.min(first.len() as u64) as usize)]))?;
+        first.advance(written);
+        Poll::Ready(Ok(written))
     }
 
     /// Waits until the account of a bulk stream has room, or until writing is useless.
@@ -95,7 +213,29 @@ impl QuicSend {
             () = account.wait_for_room() => return Ok(()),
             _ = self.inner.stopped() => {}
         }
-        Err(self.stopped().await?.map_or(StreamError::Finished, StreamError::Stopped))
+        Err(self.reason_of_end().await)
+    }
+
+    /// Waits until the link has room, or until writing is useless.
+    async fn wait_for_grant(&mut self, grant: oneshot::Receiver<u64>) -> Result<u64, StreamError> {
+        self.waits_for_link = true;
+        let granted = tokio::select! {
+            biased;
+            Ok(len) = grant => Some(len),
+            _ = self.inner.stopped() => None,
+        };
+        self.waits_for_link = false;
+        match granted {
+            Some(len) => Ok(len),
+            None => Err(self.reason_of_end().await),
+        }
+    }
+
+    async fn reason_of_end(&mut self) -> StreamError {
+        match self.stopped().await {
+            Ok(code) => code.map_or(StreamError::Finished, StreamError::Stopped),
+            Err(error) => error,
+        }
     }
 
     fn discarded(&self) {
@@ -118,8 +258,9 @@ impl QuicSend {
     }
 
     pub(crate) fn set_priority(&self, priority: i32) {
+        self.has_fixed_priority.store(true, Relaxed);
         // An error means that the stream is closed.
-        let _ = self.inner.set_priority(priority);
+        let _ = self.inner.set_priority(priority.saturating_mul(PRIORITY_STEP));
     }
 
     /// Waits until [`stopped`](Self::stopped) has its result, without a borrow of the stream.
@@ -137,6 +278,10 @@ impl QuicSend {
             }
         }
     }
+}
+
+fn total_len(data: &[Bytes]) -> u64 {
+    data.iter().map(|part| part.len() as u64).sum()
 }
 
 impl Drop for QuicSend {

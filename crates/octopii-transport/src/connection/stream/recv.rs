@@ -11,9 +11,10 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::detours::{DetourReader, DetourRegistry, ReadOutcome};
 use super::{StreamError, read_error};
-use crate::arrival::{ARRIVAL_PERIOD, keeps_arriving};
+use crate::arrival::{ARRIVAL_PERIOD, MAX_PERIODS_IN_QUEUE, keeps_arriving};
 use crate::connection::activity::ActivityGuard;
 use crate::connection::credit::RecvAccount;
+use crate::connection::link_shares::SMALL_WRITE;
 
 /// Length of a frame header in bytes.
 const HEADER: usize = 4;
@@ -24,6 +25,9 @@ const COPIED: usize = 16 << 10;
 
 /// Maximum number of bytes per read from quinn, which locks the connection meanwhile.
 const READ_STEP: usize = 64 << 10;
+
+/// Memory that the announced length of a frame can take. It holds 64 KiB with their head.
+const FIRST_ROOM: usize = 72 << 10;
 
 /// Receiving half of a stream. Dropping it makes the peer stop sending.
 #[derive(Debug)]
@@ -215,14 +219,17 @@ impl RecvStream {
     ///
     /// If the frame is longer than `limit` bytes, fails with [`StreamError::FrameTooLarge`] before
     /// reading its content. Memory grows with the received bytes, and the announced length alone
-    /// takes at most 64 KiB.
+    /// takes at most 72 KiB.
     pub async fn read_frame(&mut self, limit: usize) -> Result<Option<Bytes>, StreamError> {
         let Some(len) = self.frame_len(limit).await? else { return Ok(None) };
         while let missing @ 1.. = (HEADER + len).saturating_sub(self.received().len()) {
             if len > COPIED {
                 let step = missing.min(READ_STEP);
-                // Room for a whole step saves the copies of a buffer that grows with each packet.
-                self.partial.reserve(self.ready.len() + step);
+                // A buffer that grows copies its content, so it grows in few steps.
+                if self.partial.capacity() < self.received().len() + step {
+                    let room = missing.min(FIRST_ROOM.max(3 * self.received().len()));
+                    self.partial.reserve(self.ready.len() + room);
+                }
                 self.partial.extend_from_slice(&std::mem::take(&mut self.ready));
                 let mut room = (&mut self.partial).limit(step);
                 let read =
@@ -239,25 +246,46 @@ impl RecvStream {
     }
 
     /// Reads the next frame like [`read_frame`](Self::read_frame), within the `time` of a setting.
-    /// Its default of 10 s repeats while the frame keeps arriving. Any other time is a total limit.
+    /// Its default of 10 s repeats while the frame keeps arriving, or the other large frames that
+    /// the connection reads in this way: they share a link. Any other time is a total limit.
     #[doc(hidden)]
     pub async fn read_frame_within(
         &mut self,
         limit: usize,
         time: Duration,
     ) -> Result<Result<Option<Bytes>, StreamError>, Elapsed> {
+        let mut periods_in_queue = 0;
         loop {
-            let before = self.received().len();
-            let read = timeout(time, self.read_frame(limit)).await;
+            let own_before = self.received().len();
+            let all_before = self.request_bytes();
+            let read = timeout(time, self.read_request(limit)).await;
             if read.is_ok() || time != ARRIVAL_PERIOD {
                 return read;
             }
 
             let len = self.received().try_get_u32_le().unwrap_or(0) as usize;
-            if !keeps_arriving(len, self.received().len() - before) {
+            if keeps_arriving(len, self.received().len() - own_before) {
+                continue;
+            }
+            periods_in_queue += 1;
+            let all_arrived = (self.request_bytes() - all_before) as usize;
+            if !keeps_arriving(len, all_arrived) || periods_in_queue > MAX_PERIODS_IN_QUEUE {
                 return read;
             }
         }
+    }
+
+    /// Reads the next frame. If it is large, its bytes count as the progress of the peer's requests.
+    async fn read_request(&mut self, limit: usize) -> Result<Option<Bytes>, StreamError> {
+        let len = self.frame_len(limit).await?;
+        if let Some(account) = &mut self.account {
+            account.is_in_request = len > Some(SMALL_WRITE);
+        }
+        self.read_frame(limit).await
+    }
+
+    fn request_bytes(&self) -> u64 {
+        self.account.as_ref().map_or(0, RecvAccount::request_bytes)
     }
 
     /// Returns the next frame if it has arrived completely. Never waits.

@@ -2,13 +2,16 @@
 
 use std::fmt;
 use std::num::NonZeroU64;
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use octopii_macros::compile_once;
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
 
 use super::backlog::{self, BacklogChannels, BacklogWriter, SendBacklog};
 use super::quic_send::QuicSend;
-use super::{DEFAULT_PRIORITY, RecvStream, StreamError, StreamKind};
+use super::{RecvStream, StreamError, StreamKind};
 use crate::connection::activity::ActivityGuard;
 use crate::connection::credit::SendAccount;
 
@@ -91,19 +94,12 @@ impl SendStream {
         }
     }
 
-    /// Sets a high priority, and permits the whole send window.
-    fn set_urgent(&mut self, priority: i32) {
-        self.set_priority(priority);
-        if let Some(account) = self.account() {
-            account.set_urgent();
-        }
-    }
-
     /// Marks a stream with reports about other streams. They are urgent, but no sign of calls
     /// beside a transfer.
     pub(crate) fn set_reporting(&mut self) {
-        self.set_urgent(REPORT_PRIORITY);
+        self.set_priority(REPORT_PRIORITY);
         if let Some(account) = self.account() {
+            account.is_urgent = true;
             account.is_reporting = true;
         }
     }
@@ -150,6 +146,37 @@ impl SendStream {
         }
     }
 
+    /// Writes a batch of small calls, or of their responses. It passes large writes even if it is
+    /// long, and keeps the queue of bulk data short. Not cancel-safe.
+    #[doc(hidden)]
+    pub async fn write_small_calls(&mut self, data: &mut [Bytes]) -> Result<(), StreamError> {
+        match &mut self.route {
+            SendRoute::Quic(quic) => quic.write(data, true).await,
+            SendRoute::Task(writer) => writer.write_chunks(data).await,
+        }
+    }
+
+    /// Like [`write_chunks`](Self::write_chunks) or, if `is_small_calls`, like
+    /// [`write_small_calls`](Self::write_small_calls). Fails if the peer has not made room within
+    /// the `limit`. The time starts again if the write is waiting for the link instead.
+    #[doc(hidden)]
+    pub async fn write_unless_unread(
+        &mut self,
+        data: &mut [Bytes],
+        is_small_calls: bool,
+        limit: Duration,
+    ) -> Result<Result<(), StreamError>, Elapsed> {
+        let SendRoute::Quic(quic) = &mut self.route else {
+            return timeout(limit, self.write_chunks(data)).await;
+        };
+        loop {
+            let written = timeout(limit, quic.write(data, is_small_calls)).await;
+            if written.is_ok() || !quic.waits_for_link {
+                return written;
+            }
+        }
+    }
+
     fn divert_if_due(&mut self, data: &[Bytes]) {
         let SendRoute::Quic(quic) = &self.route else { return };
         let written = quic.written();
@@ -193,8 +220,11 @@ impl SendStream {
         }
     }
 
-    /// Sets the priority on a busy connection. Streams with higher values send first. Raft starts
-    /// with 1, calls and messages with 0, transfers with -1.
+    /// Sets the priority on a busy connection. Streams with higher values send first. By default,
+    /// Raft has 1, and small writes of other streams have 0. Large writes of calls and messages
+    /// follow, and then the content of transfers, with -1.
+    ///
+    /// With any priority, calls and messages leave a third of a full link to transfers.
     pub fn set_priority(&self, priority: i32) {
         match &self.route {
             SendRoute::Quic(quic) => quic.set_priority(priority),
@@ -202,24 +232,20 @@ impl SendStream {
         }
     }
 
-    /// Sets the priority of a stream of this kind, and the share of the windows for both halves.
+    /// Sets the shares of the link and of the windows for both halves of a stream of this kind.
     pub(crate) fn set_kind(&mut self, recv: &mut RecvStream, kind: StreamKind) {
+        let Some(account) = self.account() else { return };
         match kind {
-            StreamKind::Rpc => {}
-            StreamKind::Raft => self.set_urgent(kind.priority()),
-            StreamKind::Message | StreamKind::Transfer | StreamKind::Tree => {
-                if kind.priority() != DEFAULT_PRIORITY {
-                    self.set_priority(kind.priority());
-                }
-                if let Some(account) = self.account()
-                    && kind != StreamKind::Message
-                {
-                    account.set_transfer();
-                }
-                self.set_bulk();
-                recv.set_bulk();
+            StreamKind::Rpc => return,
+            StreamKind::Raft => {
+                account.is_urgent = true;
+                return;
             }
+            StreamKind::Message => {}
+            StreamKind::Transfer | StreamKind::Tree => account.set_transfer(),
         }
+        account.set_bulk();
+        recv.set_bulk();
     }
 
     /// Waits until the peer's transport has received everything up to [`finish`](Self::finish),
