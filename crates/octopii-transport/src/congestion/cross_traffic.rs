@@ -8,6 +8,10 @@
 //! 2. Otherwise, it nearly pauses for one round trip, and measures it without its own packets.
 //!
 //! Beside TCP, a transfer competes. With a short queue, it would get a sixth of the link.
+//!
+//! A flow that discovers other flows repeats its slow start, to regain what it has yielded. From
+//! then on, only losses decide its share. It cannot aim for a certain share, because it does not
+//! know how many flows there are.
 
 use std::time::Duration;
 
@@ -32,20 +36,12 @@ const DRAINING_GAIN: f64 = 0.9;
 /// The rate holds if it keeps this share. A slow link has a queue even with the smallest window.
 const HOLDS: f64 = 0.8;
 
-/// With a smaller share of the link, this flow must catch up.
-const FAIR_SHARE: f64 = 0.4;
-
 /// If the base falls below this share, it has included the queue of other flows. CUBIC shrinks its
 /// queue to 0.7 after a loss.
 const SHRUNK: f64 = 0.85;
 
 /// Round trips from one test to the next.
 const INTERVAL: u32 = 32;
-
-/// The same while this flow is behind, if a round trip exceeds [`LONG_QUEUE`]. CUBIC is then too
-/// slow to catch up by itself.
-const CATCH_UP_INTERVAL: u32 = 8;
-const LONG_QUEUE: Duration = Duration::from_millis(100);
 
 /// Tests in a row that must find no queue before the other flows count as gone. Their queue shrinks
 /// after each loss.
@@ -57,7 +53,7 @@ const TESTS_TO_LEAVE: u8 = 3;
 pub(super) struct CrossTraffic {
     /// Shortest round trip since the start of the latest pause.
     base: Duration,
-    /// The base when this flow last looked for its share.
+    /// The base after the first round or the latest pause, or when it last shrank.
     known_base: Duration,
     /// Shortest round trip during the latest pause.
     paused: Duration,
@@ -68,11 +64,12 @@ pub(super) struct CrossTraffic {
     rounds_left: u32,
 }
 
-/// A step of a test. It contains the last round before the test.
+/// A step of a test.
 #[derive(Debug, Clone, Copy)]
 enum CrossTrafficStep {
+    /// Contains the last round before the test.
     Drain(RoundStats),
-    Pause(RoundStats),
+    Pause,
 }
 
 impl CrossTraffic {
@@ -87,7 +84,7 @@ impl CrossTraffic {
         }
     }
 
-    /// Records a round, and returns whether it shows that this flow has less than its share. A test
+    /// Records a round, and returns whether it reveals other flows while none were known. A test
     /// needs the recent `max_rate` of the path, in bytes per second.
     pub(super) fn record(&mut self, round: &RoundStats, max_rate: Option<f64>) -> bool {
         let is_first = self.base == Duration::MAX;
@@ -100,22 +97,22 @@ impl CrossTraffic {
             self.known_base = self.base;
         }
 
-        let is_behind = self.continue_test(round, max_rate);
-        is_behind || has_shrunk
+        let was_alone = self.present_for == 0;
+        self.continue_test(round, max_rate);
+        was_alone && (has_shrunk || self.present_for > 0)
     }
 
-    /// Returns whether a test has just found that this flow has less than its share.
-    fn continue_test(&mut self, round: &RoundStats, max_rate: Option<f64>) -> bool {
+    fn continue_test(&mut self, round: &RoundStats, max_rate: Option<f64>) {
         self.rounds_left = self.rounds_left.saturating_sub(1);
         if self.rounds_left > 0 {
-            return false;
+            return;
         }
 
         let has_queue =
             round.shortest_rtt > self.base.mul_f64(QUEUED) + JITTER.max(round.noise / 2);
         match self.step {
             None => {
-                let Some(max_rate) = max_rate else { return false };
+                let Some(max_rate) = max_rate else { return };
                 let is_far = round.shortest_rtt > FAR * self.base;
                 let is_losing = has_queue && (is_far || round.rate() < FALLEN * max_rate);
                 if !round.is_app_limited && (is_losing || self.present_for > 0) {
@@ -127,26 +124,18 @@ impl CrossTraffic {
             Some(CrossTrafficStep::Drain(before)) => {
                 let expected = before.rate() * round.shortest_rtt.as_secs_f64();
                 if has_queue && (round.delivered as f64) < HOLDS * expected {
-                    self.step = Some(CrossTrafficStep::Pause(before));
+                    self.step = Some(CrossTrafficStep::Pause);
                 } else {
                     self.end_test(self.present_for.saturating_sub(1));
                 }
             }
-            Some(CrossTrafficStep::Pause(before)) => {
+            Some(CrossTrafficStep::Pause) => {
                 self.base = round.shortest_rtt;
                 self.known_base = round.shortest_rtt;
                 self.paused = round.shortest_rtt;
                 self.end_test(TESTS_TO_LEAVE);
-
-                // The round trip has shrunk by the share of this flow.
-                let is_behind = self.paused > before.shortest_rtt.mul_f64(1.0 - FAIR_SHARE);
-                if is_behind && self.paused > LONG_QUEUE {
-                    self.rounds_left = CATCH_UP_INTERVAL;
-                }
-                return is_behind;
             }
         }
-        false
     }
 
     /// Returns the round-trip time without the queue of this flow. Call it after the first round.
@@ -160,7 +149,7 @@ impl CrossTraffic {
             CrossTrafficStep::Drain(before) => {
                 Some((DRAINING_GAIN * before.rate() * self.base.as_secs_f64()) as u64)
             }
-            CrossTrafficStep::Pause(_) => Some(0),
+            CrossTrafficStep::Pause => Some(0),
         }
     }
 
@@ -195,24 +184,23 @@ mod tests {
     #[test]
     fn queue_that_shrinks_after_the_start_was_that_of_other_flows() {
         let mut traffic = CrossTraffic::new();
-        let is_behind = [300, 320, 280, 220, 210].map(|ms| traffic.record(&round(ms, 1_000), None));
-        assert_eq!(is_behind, [false, false, false, true, false]);
+        let is_revealed =
+            [300, 320, 280, 220, 210].map(|ms| traffic.record(&round(ms, 1_000), None));
+        assert_eq!(is_revealed, [false, false, false, true, false]);
     }
 
     #[test]
-    fn flow_that_is_behind_in_a_long_queue_tests_more_often() {
-        // Returns how often a flow catches up in 100 rounds, if it has a sixth of the queue.
-        let catch_ups = |millis| {
-            let mut traffic = CrossTraffic::new();
-            traffic.record(&round(millis / 4, 1_000), None);
-            let mut next_round = || {
-                let delivered = traffic.test_limit().unwrap_or(100_000);
-                let rtt = if delivered == 0 { millis } else { millis * 6 / 5 };
-                traffic.record(&round(rtt, delivered), Some(1e9))
-            };
-            (0..100).filter(|_| next_round()).count()
+    fn other_flows_are_revealed_only_once() {
+        let mut traffic = CrossTraffic::new();
+        traffic.record(&round(75, 1_000), None);
+
+        // This flow has a sixth of the queue.
+        let mut next_round = || {
+            let delivered = traffic.test_limit().unwrap_or(100_000);
+            let rtt = if delivered == 0 { 300 } else { 360 };
+            traffic.record(&round(rtt, delivered), Some(1e9))
         };
-        assert_eq!(catch_ups(300), 9);
-        assert!(catch_ups(80) <= 3);
+        assert_eq!((0..100).filter(|_| next_round()).count(), 1);
+        assert_eq!(traffic.shared_rtt(), Some(Duration::from_millis(300)));
     }
 }

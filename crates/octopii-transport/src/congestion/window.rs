@@ -155,8 +155,8 @@ impl PathWindow {
         let was_testing = self.cross_traffic.test_limit().is_some();
         // In a tunnel, another protocol shares the path with the other flows.
         let may_test = self.path.is_steady() && !self.is_in_tunnel;
-        let is_behind = self.cross_traffic.record(&round, may_test.then(|| self.path.rate()));
-        if is_behind {
+        let has_met_others = self.cross_traffic.record(&round, may_test.then(|| self.path.rate()));
+        if has_met_others {
             // A new slow start finds the fair share in seconds. CUBIC would take minutes with a
             // long queue.
             self.inner = new_algorithm(self.algorithm, self.inner.window(), now, self.mtu);
