@@ -39,6 +39,7 @@ pub(super) struct AckedPacket<'a> {
 pub(super) struct PathWindow {
     algorithm: Congestion,
     pub(super) inner: Box<dyn Controller>,
+    created: Instant,
     mtu: u16,
     pub(super) is_in_tunnel: bool,
     /// The limit of the path after the latest acknowledgements. quinn asks for the window several
@@ -62,6 +63,7 @@ impl PathWindow {
         Self {
             algorithm,
             inner: new_algorithm(algorithm, initial, now, mtu),
+            created: now,
             mtu,
             is_in_tunnel: false,
             limit: initial,
@@ -85,7 +87,7 @@ impl PathWindow {
             self.path.acknowledged(bytes, now.saturating_duration_since(sent));
         }
         if let Some(round) = self.rounds.acknowledged(now, sent, bytes, is_app_limited) {
-            self.end_round(now, round);
+            self.end_round(round);
         }
 
         // A window that is not used must not grow. It would have no effect when congestion reduces
@@ -107,7 +109,7 @@ impl PathWindow {
             self.path.congested();
             if self.inner.window() > self.limit && self.cross_traffic.test_limit().is_none() {
                 // Reduce the bytes that were in flight, not the larger, unused window.
-                self.inner = new_algorithm(self.algorithm, self.limit, now, self.mtu);
+                self.restart_algorithm(self.limit);
             }
         }
         self.inner.on_congestion_event(now, sent, is_persistent, bytes);
@@ -146,7 +148,7 @@ impl PathWindow {
         self.inner.on_mtu_update(mtu);
     }
 
-    fn end_round(&mut self, now: Instant, mut round: RoundStats) {
+    fn end_round(&mut self, mut round: RoundStats) {
         self.is_quiet = round.is_app_limited && round.delivered + round.lost < self.get() / 2;
         if self.is_quiet {
             round.lost = 0;
@@ -159,7 +161,7 @@ impl PathWindow {
         if has_met_others {
             // A new slow start finds the fair share in seconds. CUBIC would take minutes with a
             // long queue.
-            self.inner = new_algorithm(self.algorithm, self.inner.window(), now, self.mtu);
+            self.restart_algorithm(self.inner.window());
         }
 
         round.is_app_limited |= was_testing;
@@ -176,6 +178,12 @@ impl PathWindow {
         // Elsewhere, that larger window would ignore the single drops of CoDel.
         let noise = if self.losses.has_bursts() { round.noise } else { Duration::ZERO };
         self.floor = if is_contended { 0 } else { self.path.without_queue(noise) };
+    }
+
+    /// Replaces the algorithm with one that begins its slow start with `window`.
+    fn restart_algorithm(&mut self, window: u64) {
+        // NewReno ignores all packets that were sent before the time that it gets here.
+        self.inner = new_algorithm(self.algorithm, window, self.created, self.mtu);
     }
 
     fn min_limit(&self) -> u64 {
@@ -204,6 +212,60 @@ fn new_algorithm(
         Congestion::NewReno => {
             Arc::new(std::mem::take(NewRenoConfig::default().initial_window(window)))
                 .build(now, mtu)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALGORITHMS: [Congestion; 2] = [Congestion::Cubic, Congestion::NewReno];
+    const MTU: u16 = 1_000;
+    const RTT: Duration = Duration::from_millis(100);
+
+    /// Bytes that fill the path without a queue.
+    const CONTENT: u64 = 100_000;
+
+    /// Ends a round in which the path was full.
+    fn end_round(window: &mut PathWindow, rtt: Duration) {
+        window.end_round(RoundStats {
+            duration: rtt,
+            delivered: CONTENT,
+            lost: 0,
+            shortest_rtt: rtt,
+            noise: Duration::ZERO,
+            is_app_limited: false,
+        });
+        window.update_limit(LatencyDemand::None, 0);
+    }
+
+    /// Returns a window that knows its path, and whose algorithm allows `allowed` bytes.
+    fn steady_window(algorithm: Congestion, allowed: u64) -> PathWindow {
+        let now = tokio::time::Instant::now().into_std();
+        let mut window = PathWindow::new(algorithm, CONTENT, now, MTU);
+        window.restart_algorithm(allowed);
+        for _ in 0..5 {
+            end_round(&mut window, RTT);
+        }
+        window
+    }
+
+    /// Reports a packet of the latest round.
+    fn lose(window: &mut PathWindow, is_persistent: bool, bytes: u64) {
+        let sent = window.created + 10 * RTT;
+        window.lost(sent + RTT, sent, is_persistent, bytes);
+    }
+
+    #[test]
+    fn loss_reduces_a_window_that_the_path_has_limited() {
+        for algorithm in ALGORITHMS {
+            let mut window = steady_window(algorithm, 10 * CONTENT);
+            end_round(&mut window, RTT * 11 / 10);
+            let before = window.get();
+
+            lose(&mut window, false, MTU.into());
+            assert!(window.get() <= before * 7 / 10, "{algorithm:?}: {}", window.get());
         }
     }
 }
