@@ -48,6 +48,9 @@ pub(super) struct PathWindow {
     /// The window that causes no queue. Without other flows or a policer, losses reduce the window
     /// only so far, because the algorithm would take seconds to recover on a long path.
     floor: u64,
+    /// Whether the floor is off until the algorithm has reached it again. It protects against
+    /// random loss, and neither ECN nor persistent congestion is random.
+    is_floor_suspended: bool,
     /// Whether the latest round has used little of the window, as heartbeats do. Its losses then
     /// say nothing about the right size.
     is_quiet: bool,
@@ -68,6 +71,7 @@ impl PathWindow {
             is_in_tunnel: false,
             limit: initial,
             floor: 0,
+            is_floor_suspended: false,
             is_quiet: true,
             rounds: RoundCounter::new(now),
             path: PathEstimator::new(initial),
@@ -101,7 +105,8 @@ impl PathWindow {
     pub(super) fn lost(&mut self, now: Instant, sent: Instant, is_persistent: bool, bytes: u64) {
         self.rounds.lost(bytes);
         let is_congestion = !self.is_quiet && self.losses.is_congestion();
-        if !(is_congestion || is_persistent || bytes == 0) {
+        let is_certain = is_persistent || bytes == 0;
+        if !(is_congestion || is_certain) {
             return;
         }
 
@@ -111,6 +116,9 @@ impl PathWindow {
                 // Reduce the bytes that were in flight, not the larger, unused window.
                 self.restart_algorithm(self.limit);
             }
+        }
+        if is_certain {
+            self.suspend_floor();
         }
         self.inner.on_congestion_event(now, sent, is_persistent, bytes);
     }
@@ -177,7 +185,20 @@ impl PathWindow {
         // On a link that fades, a loss in a noisy round is no reason to leave its pauses uncovered.
         // Elsewhere, that larger window would ignore the single drops of CoDel.
         let noise = if self.losses.has_bursts() { round.noise } else { Duration::ZERO };
-        self.floor = if is_contended { 0 } else { self.path.without_queue(noise) };
+        let floor = self.path.without_queue(noise);
+        if self.inner.window() >= floor.min(self.limit) {
+            self.is_floor_suspended = false;
+        }
+        self.floor = if is_contended || self.is_floor_suspended { 0 } else { floor };
+    }
+
+    fn suspend_floor(&mut self) {
+        if self.inner.window() < self.get() {
+            // Reduce the bytes that were in flight, not the smaller window that the floor has hidden.
+            self.restart_algorithm(self.get());
+        }
+        self.floor = 0;
+        self.is_floor_suspended = true;
     }
 
     /// Replaces the algorithm with one that begins its slow start with `window`.
@@ -266,6 +287,35 @@ mod tests {
 
             lose(&mut window, false, MTU.into());
             assert!(window.get() <= before * 7 / 10, "{algorithm:?}: {}", window.get());
+        }
+    }
+
+    #[test]
+    fn ecn_reduces_the_window_below_the_floor() {
+        for algorithm in ALGORITHMS {
+            let mut window = steady_window(algorithm, CONTENT / 10);
+            let floor = window.get();
+            assert_eq!(floor, CONTENT * 9 / 10);
+
+            lose(&mut window, false, 0);
+            end_round(&mut window, RTT);
+            let expected = floor / 2..=floor * 7 / 10;
+            assert!(expected.contains(&window.get()), "{algorithm:?}: {}", window.get());
+        }
+    }
+
+    #[test]
+    fn persistent_congestion_suspends_the_floor_until_the_window_has_recovered() {
+        for algorithm in ALGORITHMS {
+            let mut window = steady_window(algorithm, CONTENT);
+            lose(&mut window, true, CONTENT);
+            end_round(&mut window, RTT);
+            assert_eq!(window.get(), 2 * u64::from(MTU), "{algorithm:?}");
+
+            window.restart_algorithm(CONTENT);
+            end_round(&mut window, RTT * 11 / 10);
+            lose(&mut window, false, MTU.into());
+            assert_eq!(window.get(), CONTENT * 9 / 10, "{algorithm:?}");
         }
     }
 }
