@@ -17,20 +17,23 @@ use std::time::Duration;
 
 use super::round::RoundStats;
 
-/// A round trip shows a queue if it exceeds the base by this factor, and by [`JITTER`].
+/// A round trip shows a queue if it exceeds the base by this factor, and by [`JITTER`]. The
+/// factor covers long paths, whose delay varies more.
 const QUEUED: f64 = 1.05;
 
 /// Delay that busy machines add without a queue. A radio link can add more.
 const JITTER: Duration = Duration::from_millis(5);
 
-/// A rate below this share of the recent maximum has fallen.
+/// A rate below this share of the recent maximum has fallen. A test costs throughput, so a rate
+/// that only varies with the end of a round must not start one.
 const FALLEN: f64 = 0.9;
 
 /// The limit of this flow does not explain a round trip above this multiple of the base. The route
 /// may have changed while the connection was idle.
 const FAR: u32 = 3;
 
-/// Share of the path's content that is in flight during the first step.
+/// Share of the path's content that is in flight during the first step. Just below 1, it
+/// drains the queue of this flow, and keeps the link nearly full.
 const DRAINING_GAIN: f64 = 0.9;
 
 /// The rate holds if it keeps this share. A slow link has a queue even with the smallest window.
@@ -40,7 +43,8 @@ const HOLDS: f64 = 0.8;
 /// queue to 0.7 after a loss.
 const SHRUNK: f64 = 0.85;
 
-/// Round trips from one test to the next.
+/// Round trips from one test to the next. A test slows this flow for three of them, so it costs
+/// less than a tenth of the throughput.
 const INTERVAL: u32 = 32;
 
 /// Tests in a row that must find no queue before the other flows count as gone. Their queue shrinks

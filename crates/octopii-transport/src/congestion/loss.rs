@@ -21,13 +21,15 @@ const QUEUE: Duration = Duration::from_millis(4);
 /// queue of a TCP flow shrinks more often than that.
 const MIN_RTT_PERIOD: Duration = Duration::from_secs(30);
 
-/// Share of a round's bytes above which their loss is heavy.
+/// Share of a round's bytes above which their loss is heavy. It leaves a margin above the 5 % that a
+/// bad link loses at random, and bounds what a policer has to drop for long.
 const HEAVY: f64 = 0.1;
 
 /// Number of rounds after which heavy loss is no accident. A single burst can hit two.
 const LASTING: u32 = 3;
 
-/// Number of rounds for which a burst of loss is remembered.
+/// Number of rounds for which a burst of loss is remembered. It spans the time between two fades of
+/// bad Wi-Fi, so that the window stays large enough for the pauses of that link.
 const BURST_MEMORY: u32 = 32;
 
 /// Decides whether a loss is congestion.

@@ -36,20 +36,23 @@ const STARTUP_GAIN: f64 = 3.0;
 /// The same factor afterwards. The surplus detects additional bandwidth.
 const GAIN: f64 = 1.25;
 
-/// The same factor for a window that causes no queue.
+/// The same factor for a window that causes no queue. It is below 1, because the rate is a maximum.
 const UNQUEUED_GAIN: f64 = 0.9;
 
 /// The same factor beside other flows. The round trip then includes their queue, so this flow can
 /// take at most 1 - 1 / 2.75 = 64 % of a link with a long queue.
 const COMPETING_GAIN: f64 = 2.75;
 
-/// A rate that is higher by this factor shows that the path can carry more.
+/// A rate that is higher by this factor shows that the path can carry more. It is below [`GAIN`],
+/// so that the surplus can cause such growth.
 const GROWTH: f64 = 1.15;
 
-/// Round trips without growth after which the bandwidth is known.
+/// Round trips without growth after which the bandwidth is known. A single one can be an
+/// accident, such as a receiver that was late with its credit.
 const STEADY_AFTER: u32 = 3;
 
-/// Round trips for which a measured rate stays valid, at least. Twice as many at most.
+/// Round trips for which a measured rate stays valid, at least. Twice as many at most. The rate
+/// must outlast the recovery from a loss, and a test for other flows.
 const VALID: u32 = 10;
 
 /// Rate and round-trip time of a path.

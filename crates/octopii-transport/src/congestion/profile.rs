@@ -22,15 +22,34 @@ pub enum Profile {
 
 /// Congestion control algorithm.
 ///
-/// With each of them, an endpoint tolerates up to 10 % of random loss while the round trip shows no
-/// queue, and sends no more than the path can carry.
+/// # Differences from the RFCs
+///
+/// An endpoint runs quinn's implementation of the algorithm, and departs from RFC 9438 (CUBIC) and
+/// RFC 9002 (NewReno) in these ways:
+///
+/// - **Random loss is tolerated.** A loss reduces the window only if the round trip shows a queue,
+///   or if more than 10 % of the bytes are lost for three round trips. Behind a policer or a queue
+///   of less than 4 ms, a connection therefore takes more than a TCP flow. Losses are also ignored
+///   while the application uses less than half of the window.
+/// - **The window has a floor.** Unless the endpoint has detected other flows or a policer, losses
+///   leave it about 90 % of the measured bandwidth-delay product. ECN and persistent congestion
+///   always reduce the window, also below this floor.
+/// - **The window has a limit**, which follows the measured bandwidth-delay product and keeps the
+///   queue short. This limit ends the slow start, instead of HyStart++. It is higher beside other
+///   flows, which the endpoint detects by nearly pausing for a round trip.
+/// - **The slow start is repeated** when the endpoint discovers other flows, to regain what the
+///   limit has yielded to them. It is not repeated while these flows are known to be present.
+/// - **The initial window** is up to 32 datagrams instead of 10.
+/// - **A few packets can exceed a full window**, such as acknowledgements and probes for the end of
+///   an outage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Congestion {
     /// CUBIC (RFC 9438). This is the default.
     #[default]
     Cubic,
-    /// NewReno (RFC 9002): older and more cautious.
+    /// NewReno (RFC 9002): older and more cautious. It gets less than CUBIC on a lossy link, and
+    /// beside a CUBIC flow in a long queue.
     NewReno,
 }
 

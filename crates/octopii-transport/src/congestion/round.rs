@@ -2,8 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-/// A radio link adds up to this multiple of its mean jitter to a round, and at most [`MAX_NOISE`].
+/// A radio link adds up to this multiple of its mean jitter to a round. The probe timeout of QUIC
+/// allows for the same multiple (RFC 9002, section 6.2.1).
 const NOISE_FACTOR: u32 = 4;
+
+/// Upper limit of the noise. Without it, a queue that keeps growing and shrinking would pass for
+/// noise, and its losses for random ones.
 const MAX_NOISE: Duration = Duration::from_millis(20);
 
 /// What has happened in one round trip.
