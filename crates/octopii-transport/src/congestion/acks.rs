@@ -14,14 +14,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Maximum number of such packets beyond the window.
 const MAX_PACKETS: u64 = 4;
 
-/// Counts how often the socket of an endpoint has returned datagrams. quinn does not report them to
-/// a controller.
+/// After this many full datagrams, as many more can pass. Only every eleventh arrival needs
+/// an acknowledgement (`ACK_THRESHOLD`), so the first packets have often gone without one.
+const RESERVE_AFTER: u64 = 3;
+
+/// Counts the bytes that the socket of an endpoint has returned. quinn does not report them to a
+/// controller.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ArrivalCounter(Arc<AtomicU64>);
 
 impl ArrivalCounter {
-    pub(crate) fn count(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn count(&self, bytes: u64) {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
     }
 
     fn total(&self) -> u64 {
@@ -52,11 +56,15 @@ impl AckWindowBypass {
     /// Returns the window with room for one packet, if that may have something to acknowledge, or
     /// if the count of small `calls` has changed.
     pub(super) fn extend(&self, window: u64, in_flight: u64, mtu: u64, calls: u32) -> u64 {
-        if self.arrivals.total() == self.answered && calls == self.sent_calls {
+        let unanswered = self.arrivals.total() - self.answered;
+        if unanswered == 0 && calls == self.sent_calls {
             return window;
         }
         // Acknowledgements count as arrivals too, so on a slow link, all of this room stays in use.
-        let room = (window / 4).clamp(mtu, MAX_PACKETS * mtu);
+        let mut room = (window / 4).clamp(mtu, MAX_PACKETS * mtu);
+        if unanswered >= RESERVE_AFTER * mtu {
+            room += MAX_PACKETS * mtu;
+        }
         // quinn sends a datagram only if it ends below the window.
         (in_flight + 2 * mtu).clamp(window, window.saturating_add(room))
     }
@@ -83,10 +91,12 @@ mod tests {
             (in_flight - before) / mtu
         };
         assert_eq!([fill(), fill()], [19, 0]);
-        let after_arrivals = [(); 6].map(|()| {
-            arrivals.count();
+        let mut fill_after = |bytes| {
+            arrivals.count(bytes);
             fill()
-        });
-        assert_eq!(after_arrivals, [1, 1, 1, 1, 0, 0]);
+        };
+        assert_eq!([50; 6].map(&mut fill_after), [1, 1, 1, 1, 0, 0]);
+        let after_data = [mtu; 15].map(fill_after);
+        assert_eq!(after_data, [0, 0, 1, 0, 0, 1, 0, 0, 1, 0, 0, 1, 0, 0, 0]);
     }
 }

@@ -9,6 +9,9 @@
 //!
 //! Beside TCP, a transfer competes. With a short queue, it would get a sixth of the link.
 //!
+//! A queue in the other direction looks the same. If both ends send bulk data, they can therefore
+//! compete with each other, and lose their short queues.
+//!
 //! A flow that discovers other flows repeats its slow start, to regain what it has yielded. From
 //! then on, only losses decide its share. It cannot aim for a certain share, because it does not
 //! know how many flows there are.

@@ -98,12 +98,10 @@ impl AsyncUdpSocket for UdpPort {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let received = self.with(Poll::Pending, |socket| socket.poll_recv(cx, bufs, meta));
-        if received.is_ready() {
-            self.signals.arrivals.count();
-        }
         if let Poll::Ready(Ok(count)) = received {
-            self.monitor.traffic.quic[1]
-                .fetch_add(meta.iter().take(count).map(|it| it.len as u64).sum(), Relaxed);
+            let bytes = meta.iter().take(count).map(|it| it.len as u64).sum();
+            self.signals.arrivals.count(bytes);
+            self.monitor.traffic.quic[1].fetch_add(bytes, Relaxed);
         }
         received
     }
