@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use octopii_transport::{DatagramSocket, Executor};
 use octopii_vfs::Vfs;
 
+use super::Uplink;
 use super::socket::{BootSockets, ClosedPorts, PacketFaults, SimSocket};
 use crate::{Power, Rng, SimDisk, Trace};
 
@@ -59,8 +60,18 @@ impl Machine {
 
     /// Binds a UDP port. Must be called from the machine's own software.
     pub async fn bind(&self, port: u16) -> io::Result<Arc<dyn DatagramSocket>> {
+        self.bind_behind(port, self.packet_faults.uplink).await
+    }
+
+    /// Like [`bind`](Self::bind), with another uplink than that of the scenario.
+    pub async fn bind_behind(
+        &self,
+        port: u16,
+        uplink: Option<Uplink>,
+    ) -> io::Result<Arc<dyn DatagramSocket>> {
         let (power, trace, rng) = (self.power.clone(), self.trace.clone(), self.rng("network"));
-        let faults = (self.packet_faults, Arc::clone(&self.closed_ports));
+        let faults =
+            (PacketFaults { uplink, ..self.packet_faults }, Arc::clone(&self.closed_ports));
         let socket = Arc::new(
             SimSocket::bind(self.ip(), port, power, &self.name, trace, faults, rng).await?,
         );

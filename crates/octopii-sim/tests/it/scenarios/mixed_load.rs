@@ -6,6 +6,8 @@
 //! release must reach every member, and each operation that has room must end (`demand.rs`).
 //! Afterwards every operation must end, and everything that was acknowledged must be there.
 //!
+//! One node fills a slow link with a stream, and sends a file beside it (`slow_link.rs`).
+//!
 //! At all times, the leader stays, the locks stay held, and memory is bounded (`watchdog.rs`).
 //! `calls.rs` and `transfers.rs` say which errors are right for which operation.
 //!
@@ -18,6 +20,7 @@ mod consumers;
 mod demand;
 mod machines;
 mod plan;
+mod slow_link;
 mod transfers;
 mod watchdog;
 mod world;
@@ -44,7 +47,7 @@ use crate::replay;
 const PATIENCE: Duration = Duration::from_secs(12);
 
 /// The time that a datagram takes between [`DISTANT`] and the other nodes.
-const SLOW_LINK: Duration = Duration::from_millis(400);
+const LONG_LINK: Duration = Duration::from_millis(400);
 
 /// Number of entries that the laggard must miss. Datagrams that are sent again after the partition
 /// carry fewer.
@@ -85,7 +88,7 @@ impl<'a> Run<'a> {
         let world = Rc::new(World::new(plan));
         machines::add_all(scenario, &world);
         for name in NODES.into_iter().chain([WORKER]) {
-            scenario.set_latency(name, DISTANT, SLOW_LINK);
+            scenario.set_latency(name, DISTANT, LONG_LINK);
         }
 
         scenario.run_until(PATIENCE, || world.has_cluster()).expect("the cluster forms");

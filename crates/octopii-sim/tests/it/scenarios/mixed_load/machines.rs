@@ -14,9 +14,10 @@ use super::calls::{Call, DEADLINE, SMALL_REQUEST};
 use super::cluster_work::{self, RELEASE};
 use super::consumers::{self, ECHO, MEMORY, PIPE, SLOW_ECHO};
 use super::plan::{
-    CLIENT, DISTANT, FOLLOWER, Kind, LARGE_REQUEST, LEADER, Limits, Load, PUBLISHER, STORES,
-    STREAMS, WORKER,
+    BRANCH, CLIENT, DISTANT, FOLLOWER, Kind, LARGE_REQUEST, LEADER, Limits, Load, PUBLISHER,
+    STORES, STREAMS, WORKER,
 };
+use super::slow_link;
 use super::transfers::Transfer;
 use super::world::{HandlerGauges, Operation, Phase, RunningNode, Verdict, World};
 use crate::member::{self, NODES, PORT};
@@ -24,7 +25,7 @@ use crate::scenarios::setup;
 
 pub(super) fn add_all(scenario: &mut Scenario, world: &Rc<World>) {
     let authority = ClusterAuthority::generate().unwrap();
-    let nodes = NODES.into_iter().chain(STORES).chain([WORKER, DISTANT]);
+    let nodes = NODES.into_iter().chain(STORES).chain([WORKER, DISTANT, BRANCH]);
     for (name, id) in nodes.zip(1..) {
         let identity = authority.issue(id).unwrap();
         let world = Rc::clone(world);
@@ -55,9 +56,13 @@ async fn node(
     let builder = OctopiiNode::builder(config).settings(settings);
     let handlers = HandlerGauges::default();
     let builder = consumers::install(builder, &machine, &world.phases(), &handlers)?;
-    let node = setup::start(&machine, builder, machine.bind(PORT).await?).await?;
+    let uplink = (name == BRANCH).then_some(slow_link::UPLINK);
+    let node = setup::start(&machine, builder, machine.bind_behind(PORT, uplink).await?).await?;
     world.nodes.borrow_mut().insert(name, RunningNode { node: node.clone(), handlers });
 
+    if name == BRANCH {
+        slow_link::run(&machine, &node, &world).await;
+    }
     let application = Application { world: &world, machine: &machine, rpc: node.rpc() };
     tokio::join!(
         biased;

@@ -13,10 +13,12 @@ pub(super) const FOLLOWER: &str = NODES[1];
 pub(super) const LAGGARD: &str = NODES[2];
 /// A node without consensus that makes and takes load like the members.
 pub(super) const WORKER: &str = "worker";
-/// The fast replicas of a quorum. Their only other load is to serve fetches.
+/// The fast replicas of a quorum. They also serve fetches, and the first one [`BRANCH`].
 pub(super) const STORES: [&str; 2] = ["store1", "store2"];
-/// A replica behind a slow link.
+/// A replica behind a long link.
 pub(super) const DISTANT: &str = "distant";
+/// A node behind a slow link.
+pub(super) const BRANCH: &str = "branch";
 /// A client that holds a lock, and calls the members.
 pub(super) const CLIENT: &str = "client";
 /// A client that publishes the release.

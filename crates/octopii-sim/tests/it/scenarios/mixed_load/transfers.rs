@@ -20,7 +20,7 @@ use super::plan::{CHUNK, Route, STORES};
 use super::world::{GaugeGuard, Phase, Verdict, World, content, create_file, expect_content};
 use crate::member::PORT;
 
-const INBOX_DIR: &str = "/data/inbox";
+pub(super) const INBOX_DIR: &str = "/data/inbox";
 
 /// One push or fetch.
 pub(super) struct Transfer<'a> {
