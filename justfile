@@ -14,8 +14,9 @@ on_disk := 'TMPDIR="${TMPDIR:-/var/tmp}"'
 # The peers of the benchmarks that Debian lacks.
 with_peers := 'PATH="$PATH:$PWD/target/syq/syq-0.7.1.data/scripts:$PWD/target/garage/bin"'
 
-# The MTU for `bench-rpc-ethernet`.
+# The MTU and the rate for `bench-rpc-ethernet`.
 mtu := "1500"
+rate := "none"
 
 default:
     @just --list
@@ -304,10 +305,10 @@ bench-peers *args:
 bench-rpc-peers *args:
     cd crates/octopii-bench-peers && cargo run --release --locked --no-default-features --features rpc --bin rpc-peers -- {{args}}
 
-# The same with the MTU of a real network, as root: `just mtu=9000 bench-rpc-ethernet`
+# The same with the MTU of a real network, as root: `just rate=100mbit bench-rpc-ethernet --sharing`
 bench-rpc-ethernet *args:
     cd crates/octopii-bench-peers && cargo build --release --locked --no-default-features --features rpc --bin rpc-peers
-    unshare --net sh -c 'ip link set lo mtu {{mtu}} up && crates/octopii-bench-peers/target/release/rpc-peers --ethernet {{args}}'
+    crates/octopii-bench/shaped {{mtu}} {{rate}} crates/octopii-bench-peers/target/release/rpc-peers --ethernet {{args}}
 
 # Write the generated pages of docs/reference again, after a change of a flag, a setting, a route or a metric
 reference:

@@ -7,9 +7,11 @@
 mod certificate;
 mod fleet;
 mod octopii;
+mod sharing;
 mod tarpc_echo;
 mod tonic_echo;
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -33,6 +35,12 @@ struct Args {
     /// Measure only small calls, 64 at once, with and without `Servers`
     #[arg(long)]
     balancer: bool,
+    /// Measure only calls of 64 KiB, 64 at once
+    #[arg(long)]
+    large: bool,
+    /// Measure instead how Octopii's calls and a transfer share a connection
+    #[arg(long)]
+    sharing: bool,
     /// Measure three server processes instead: a rolling restart, a kill, and a slow server
     #[arg(long)]
     fleet: bool,
@@ -50,19 +58,23 @@ enum Peer {
     OctopiiTcp,
     OctopiiTyped,
     OctopiiTypedTcp,
+    OctopiiVec,
+    OctopiiByteBuf,
     Tonic,
     TarpcPlain,
     TarpcTls,
 }
 
 impl Peer {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 11] = [
         Self::Octopii,
         Self::OctopiiStreams,
         Self::OctopiiBalanced,
         Self::OctopiiTcp,
         Self::OctopiiTyped,
         Self::OctopiiTypedTcp,
+        Self::OctopiiVec,
+        Self::OctopiiByteBuf,
         Self::Tonic,
         Self::TarpcPlain,
         Self::TarpcTls,
@@ -76,6 +88,8 @@ impl Peer {
             Self::OctopiiTcp => "octopii over TCP, mutual TLS",
             Self::OctopiiTyped => "octopii with `service!` and `Bytes`, mutual TLS",
             Self::OctopiiTypedTcp => "octopii with `service!` and `Bytes` over TCP, mutual TLS",
+            Self::OctopiiVec => "octopii with `service!` and `Vec<u8>`, mutual TLS",
+            Self::OctopiiByteBuf => "octopii with `service!` and `ByteBuf`, mutual TLS",
             Self::Tonic => "tonic 0.14.9, mutual TLS",
             Self::TarpcPlain => "tarpc 0.38.0, plaintext TCP",
             Self::TarpcTls => "tarpc 0.38.0, mutual TLS",
@@ -112,20 +126,22 @@ fn main() -> Outcome<()> {
     if args.fleet {
         return fleet::compare(args.rounds);
     }
+    let time = Duration::from_secs_f64(args.seconds);
+    if args.sharing {
+        let small_calls = Load { size: 64, in_flight: 1, time, ethernet: args.ethernet };
+        return sharing::compare(small_calls, args.rounds);
+    }
     let loads: &[_] = if args.balancer {
         &[(64, 64)]
+    } else if args.large {
+        &[(64 << 10, 64)]
     } else {
         &[(64, 1), (64, 64), (64 << 10, 1), (64 << 10, 64)]
     };
     let peers: &[_] =
         if args.balancer { &[Peer::Octopii, Peer::OctopiiBalanced] } else { &Peer::ALL };
     for &(size, in_flight) in loads {
-        let load = Load {
-            size,
-            in_flight,
-            time: Duration::from_secs_f64(args.seconds),
-            ethernet: args.ethernet,
-        };
+        let load = Load { size, in_flight, time, ethernet: args.ethernet };
         let mut subjects: Vec<Subject<'_, Sample>> = Vec::new();
         for &peer in peers {
             subjects.push(Box::new(move || sample(peer, load)));
@@ -158,9 +174,6 @@ fn main() -> Outcome<()> {
 }
 
 fn sample(peer: Peer, load: Load) -> Outcome<Sample> {
-    let thread = || -> Outcome<Runtime> {
-        Ok(Builder::new_multi_thread().worker_threads(1).enable_all().build()?)
-    };
     let (client, server) = (thread()?, thread()?);
     let on = server.handle().clone();
     client.block_on(async move {
@@ -173,7 +186,18 @@ fn sample(peer: Peer, load: Load) -> Outcome<Sample> {
     })
 }
 
+/// Returns a runtime with one thread.
+fn thread() -> Outcome<Runtime> {
+    Ok(Builder::new_multi_thread().worker_threads(1).enable_all().build()?)
+}
+
 impl Load {
+    /// On an emulated network, servers have an address of their own. The script `shaped` then
+    /// limits each direction by itself.
+    fn server_addr(self) -> SocketAddr {
+        ([127, 0, 0, if self.ethernet { 2 } else { 1 }], 0).into()
+    }
+
     fn body(self) -> Bytes {
         Bytes::from(vec![7; self.size])
     }

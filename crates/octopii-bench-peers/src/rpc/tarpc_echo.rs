@@ -37,7 +37,7 @@ impl Echo for Echoing {
 }
 
 pub(crate) async fn plain(load: Load, server: Handle) -> Outcome<Sample> {
-    let listener = on(&server, TcpListener::bind("127.0.0.1:0")).await??;
+    let listener = on(&server, TcpListener::bind(load.server_addr())).await??;
     let addr = listener.local_addr()?;
     let serving = server.spawn(async move {
         if let Ok((stream, _)) = listener.accept().await
@@ -68,7 +68,7 @@ pub(crate) async fn tls(load: Load, server: Handle) -> Outcome<Sample> {
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain(), key())?;
     let acceptor = TlsAcceptor::from(Arc::new(config));
-    let listener = on(&server, TcpListener::bind("127.0.0.1:0")).await??;
+    let listener = on(&server, TcpListener::bind(load.server_addr())).await??;
     let addr = listener.local_addr()?;
     let serving = server.spawn(async move {
         if let Ok((stream, _)) = listener.accept().await

@@ -27,7 +27,7 @@ pub(crate) async fn echo(load: Load, server: Handle) -> Outcome<Sample> {
     let pem = ours.certificate + &ours.key;
     let incoming = {
         let _entered = server.enter();
-        TcpIncoming::bind("127.0.0.1:0".parse()?)?
+        TcpIncoming::bind(load.server_addr())?
     };
     let endpoint = endpoint(&pem, incoming.local_addr()?)?;
     let serving = server.spawn(serve(pem, incoming, Duration::ZERO, std::future::pending()));

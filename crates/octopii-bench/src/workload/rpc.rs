@@ -24,6 +24,14 @@ enum Layout {
     Shared,
     /// Each on its own runtime with one thread, like two processes.
     Separate,
+    /// Each on a runtime with Octopii's default of two threads. The callers have a third one.
+    Application,
+}
+
+/// The runtimes besides that of the client, which is the current one.
+struct Runtimes {
+    server: Handle,
+    callers: Handle,
 }
 
 /// Result of one round of one subject.
@@ -37,6 +45,7 @@ pub(crate) fn measure(rounds: usize, time: Duration) -> Outcome<()> {
     for (layout, title) in [
         (Layout::Separate, "each side on a runtime of its own with one thread"),
         (Layout::Shared, "both sides on one runtime with two threads"),
+        (Layout::Application, "each side on a default runtime, called from another one"),
     ] {
         println!("\n### RPC: one connection, mutual TLS, {title}; calls/s (p50, p99)\n");
         println!(
@@ -96,22 +105,20 @@ struct CallLoad {
 impl CallLoad {
     fn run<F, Fut>(self, subject: F) -> Outcome<Round>
     where
-        F: FnOnce(Self, Handle) -> Fut,
+        F: FnOnce(Self, Runtimes) -> Fut,
         Fut: Future<Output = Outcome<Round>>,
     {
         let threads = |n| -> Outcome<Runtime> {
             Ok(Builder::new_multi_thread().worker_threads(n).enable_all().build()?)
         };
-        match self.layout {
-            Layout::Shared => {
-                let both = threads(2)?;
-                both.block_on(subject(self, both.handle().clone()))
-            }
-            Layout::Separate => {
-                let (client, server) = (threads(1)?, threads(1)?);
-                client.block_on(subject(self, server.handle().clone()))
-            }
-        }
+        let (client, server, callers) = match self.layout {
+            Layout::Shared => (threads(2)?, None, None),
+            Layout::Separate => (threads(1)?, Some(threads(1)?), None),
+            Layout::Application => (threads(2)?, Some(threads(2)?), Some(threads(1)?)),
+        };
+        let or_client = |own: &Option<Runtime>| own.as_ref().unwrap_or(&client).handle().clone();
+        let runtimes = Runtimes { server: or_client(&server), callers: or_client(&callers) };
+        client.block_on(subject(self, runtimes))
     }
 
     fn body(self) -> Bytes {
@@ -119,7 +126,7 @@ impl CallLoad {
     }
 
     /// Runs `in_flight` tasks, each of which sends one call after the other.
-    async fn drive<F, Fut>(self, call: F) -> Outcome<Round>
+    async fn drive<F, Fut>(self, callers: &Handle, call: F) -> Outcome<Round>
     where
         F: Fn() -> Fut + Clone + Send + 'static,
         Fut: Future<Output = Outcome<()>> + Send,
@@ -128,7 +135,7 @@ impl CallLoad {
         let tasks: Vec<_> = (0..self.in_flight)
             .map(|_| {
                 let call = call.clone();
-                tokio::spawn(async move {
+                callers.spawn(async move {
                     let mut taken = Vec::new();
                     let mut at = Instant::now();
                     while at - begun < self.time {
@@ -150,7 +157,8 @@ impl CallLoad {
     }
 }
 
-async fn raw_streams(load: CallLoad, server: Handle) -> Outcome<Round> {
+async fn raw_streams(load: CallLoad, runtimes: Runtimes) -> Outcome<Round> {
+    let Runtimes { server, callers } = runtimes;
     let pair = raw_quic::pair(&server).await?;
     let accepting = pair.server.clone();
     let serving = server.spawn(async move {
@@ -165,7 +173,7 @@ async fn raw_streams(load: CallLoad, server: Handle) -> Outcome<Round> {
     });
     let (body, client) = (load.body(), pair.client.clone());
     let round = load
-        .drive(move || {
+        .drive(&callers, move || {
             let (connection, body) = (client.clone(), body.clone());
             async move {
                 let (mut send, mut recv) = connection.open_bi().await?;
@@ -182,7 +190,8 @@ async fn raw_streams(load: CallLoad, server: Handle) -> Outcome<Round> {
 
 /// Upper limit for a lane: the server returns all bytes without decoding them, and the client
 /// assigns replies to requests by their order.
-async fn raw_pipelined(load: CallLoad, server: Handle) -> Outcome<Round> {
+async fn raw_pipelined(load: CallLoad, runtimes: Runtimes) -> Outcome<Round> {
+    let Runtimes { server, callers } = runtimes;
     let pair = raw_quic::pair(&server).await?;
     let accepting = pair.server.clone();
     let serving = server.spawn(async move {
@@ -230,7 +239,7 @@ async fn raw_pipelined(load: CallLoad, server: Handle) -> Outcome<Round> {
     });
     let body = load.body();
     let round = load
-        .drive(move || {
+        .drive(&callers, move || {
             let (queue, body) = (queue.clone(), body.clone());
             async move {
                 let (done, answered) = oneshot::channel();
@@ -243,7 +252,8 @@ async fn raw_pipelined(load: CallLoad, server: Handle) -> Outcome<Round> {
     round
 }
 
-async fn octopii_calls(load: CallLoad, server: Handle) -> Outcome<Round> {
+async fn octopii_calls(load: CallLoad, runtimes: Runtimes) -> Outcome<Round> {
+    let Runtimes { server, callers } = runtimes;
     let authority = ClusterAuthority::generate()?;
     let bind = |node, handle| -> Outcome<Endpoint> {
         let executor = Executor::new(handle);
@@ -255,7 +265,7 @@ async fn octopii_calls(load: CallLoad, server: Handle) -> Outcome<Round> {
     let _server = Server::spawn(&b, StreamKind::Rpc, router, ServerOptions::default())?;
     let (client, addr, body) = (Client::new(&a, StreamKind::Rpc), b.local_addr(), load.body());
     client.call_raw(addr, "echo", body.clone(), DEADLINE).await?;
-    load.drive(move || {
+    load.drive(&callers, move || {
         let (client, body) = (client.clone(), body.clone());
         async move { Ok(client.call_raw(addr, "echo", body, DEADLINE).await.map(|_| ())?) }
     })
