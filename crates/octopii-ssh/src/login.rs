@@ -228,7 +228,7 @@ impl LoginManager {
             sleep(backoff.after(Duration::ZERO)).await;
             (self.events)(Event::Lost { host, error: &loss });
             match self.reach_once(host).await {
-                Err(FailedStart::LostUpload(_)) => silence = None,
+                Err(FailedStart::LostUpload(_)) => {}
                 // The outage goes on.
                 Err(FailedStart::Other(error)) if error.is_silence() => silence = Some(error),
                 reached => return reached.map_err(FailedStart::into_error),
