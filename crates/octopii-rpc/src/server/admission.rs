@@ -306,22 +306,31 @@ impl AdmissionControl {
         bytes: usize,
         limit: Duration,
     ) -> Result<MemoryPermit, Status> {
+        // Not `ResourceExhausted`, because that code means that nothing was executed, and this call
+        // is already in progress.
+        let aborted = |message: &str| Status::new(Code::Aborted, message);
+        let try_reserve = || self.reserve_of(self.bytes.for_streams(), peer, bytes);
+        let refusal = match try_reserve() {
+            Ok(memory) => return Ok(memory),
+            Err(refusal) => refusal,
+        };
+        self.monitor.hit("request_memory");
+        if refusal.advice == Advice::Never {
+            return Err(aborted(&refusal.message));
+        }
+
         let waiting = async {
             loop {
                 let mut freed = std::pin::pin!(self.freed.notified());
                 freed.as_mut().enable();
-                if let Ok(memory) = self.reserve_of(self.bytes.for_streams(), peer, bytes) {
+                if let Ok(memory) = try_reserve() {
                     return memory;
                 }
                 freed.await;
             }
         };
-        // Not `ResourceExhausted`, because that code means that nothing was executed, and this call
-        // is already in progress.
         timeout(limit, waiting).await.map_err(|_| {
-            self.monitor.hit("request_memory");
-            Status::new(
-                Code::Aborted,
+            aborted(
                 "the call failed, because one of its streamed messages waited too long for free \
                  memory at the server",
             )
