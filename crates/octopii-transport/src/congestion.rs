@@ -142,7 +142,7 @@ pub(crate) fn attach(quic: &quinn::Connection, streams: &Arc<StreamSignals>) {
         return;
     };
     if controller.streams.set(Arc::clone(streams)).is_ok() {
-        streams.shares.set_window(controller.window.get());
+        streams.shares.restart(controller.window.get());
     }
 }
 
@@ -310,7 +310,8 @@ impl Controller for PathController {
         self.probe.set_in_flight(in_flight);
         self.window.inner.on_end_acks(now, in_flight, app_limited, largest_acked);
         if let Some(streams) = self.streams.get() {
-            streams.shares.acknowledged(self.window.get(), in_flight, app_limited);
+            let rate = self.window.rate();
+            streams.shares.acknowledged(self.window.get(), rate, in_flight, app_limited);
         }
     }
 

@@ -301,10 +301,10 @@ impl Connection {
         let mut head = BytesMut::with_capacity(1 + first.len());
         head.put_u8(kind as u8);
         head.put_slice(first);
-        if rest.is_empty() {
-            send.write_chunk(head.freeze()).await?;
-        } else {
-            send.write_chunks(&mut [head.freeze(), rest]).await?;
+        // The head is a small write of its own, because the peer does not wait long for it.
+        send.write_chunk(head.freeze()).await?;
+        if !rest.is_empty() {
+            send.write_chunk(rest).await?;
         }
         Ok((send, recv))
     }

@@ -69,7 +69,7 @@ pub struct Limits {
     /// Four connections of a node id get this window. Its further connections get two stream
     /// windows each.
     pub connection_window: u32,
-    /// Unacknowledged bytes that one connection holds for sending. The last quarter is for
+    /// Unacknowledged bytes that one connection holds for sending. The last 3/16 are for
     /// consensus and unary calls. Default: 64 MiB.
     pub send_window: u64,
 }

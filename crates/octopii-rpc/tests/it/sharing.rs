@@ -261,6 +261,14 @@ async fn every_kind_of_work_progresses_beside_all_others() {
     assert!(shares.iter().all(|share| *share > 0.01) && shares[3] > 0.25, "{shares:?}");
 }
 
+/// A lane writes a long response in short parts. Its even share is half of 1/21.
+#[simulated]
+async fn long_response_keeps_its_share_beside_downloads_of_long_items() {
+    let loads = [Downloads(20, 1 << 20), Responses(1, 100_000)];
+    let [_, share] = Scene::new(100, ms(2)).shares(loads, ms(3000)).await;
+    assert!(share > 0.012, "{share}");
+}
+
 /// Without the short queue, a call takes over 25 ms.
 #[simulated]
 async fn bulk_data_keeps_a_short_queue_beside_small_calls() {
@@ -311,6 +319,20 @@ async fn uploads_wait_for_the_memory_that_slow_handlers_hold() {
     let begun = Instant::now();
     join_all((0..3).map(|_| scene.upload("pause", 100_000))).await;
     assert!(begun.elapsed() > ms(30_000), "the uploads have not waited");
+}
+
+#[simulated]
+async fn message_that_can_never_fit_fails_at_once() {
+    let options = ServerOptions { request_memory: 50_000, ..ServerOptions::default() };
+    let scene = Scene::with(100, ms(2), options);
+    let opening = scene.client.client_stream::<_, ()>(scene.callee.local_addr(), "ingest", HOUR);
+    let mut upload = opening.await.unwrap();
+    let sending = async {
+        upload.send(&body(60_000)).await?;
+        upload.finish().await
+    };
+    let error = timeout(ms(1000), sending).await.unwrap().unwrap_err();
+    assert!(error.message.contains("exceeds the server's total memory"), "{error}");
 }
 
 #[simulated]

@@ -81,6 +81,34 @@ async fn trickling_caller_holds_its_memory_for_one_period() {
 }
 
 #[simulated]
+async fn trickle_to_one_request_does_not_keep_many_others() {
+    let (from, to) = pair();
+    let _server = serve_empty_answers(&to, ServerOptions::default());
+    let connection = from.connect(to.local_addr()).await.unwrap();
+    let announce = async |_| {
+        let (mut send, recv) = connection.open(StreamKind::Rpc).await.unwrap();
+        send.write_all(&100_000_u32.to_le_bytes()).await.unwrap();
+        (send, recv)
+    };
+    let mut requests = join_all((0..100).map(announce)).await;
+    let (mut trickled, _recv) = requests.pop().unwrap();
+    let trickling = async {
+        while trickled.write_all(&[0; 200]).await.is_ok() {
+            sleep(Duration::from_secs(1)).await;
+        }
+    };
+
+    let begun = Instant::now();
+    tokio::select! {
+        () = trickling => panic!("the request that progresses has ended first"),
+        answer = requests[0].1.read_frame(1000) => {
+            assert_eq!(answer.unwrap().unwrap()[0], Code::DeadlineExceeded as u8);
+        }
+    }
+    assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
+}
+
+#[simulated]
 async fn message_that_keeps_arriving_is_delivered() {
     let (from, to) = slow_pair();
     let sender = Messenger::start(&from, MessengerOptions::default()).unwrap();

@@ -123,6 +123,11 @@ impl PathWindow {
         self.inner.on_congestion_event(now, sent, is_persistent, bytes);
     }
 
+    /// Returns the recent rate of the path, in bytes per second.
+    pub(super) fn rate(&self) -> f64 {
+        self.path.rate()
+    }
+
     /// Returns whether the latest round trips show a queue.
     pub(super) fn has_queue(&self) -> bool {
         self.losses.has_queue()

@@ -48,6 +48,8 @@ pub(crate) struct FlowCredit {
     streams: Arc<StreamSignals>,
     /// Bytes of large requests and messages that this node has read.
     request_bytes: AtomicU64,
+    /// Total length of those that it is reading now.
+    awaited_bytes: AtomicU64,
     send_window: u64,
     unread: Mutex<UnreadBytes>,
     freed: Notify,
@@ -134,6 +136,7 @@ impl FlowCredit {
             quic,
             streams: signals,
             request_bytes: AtomicU64::new(0),
+            awaited_bytes: AtomicU64::new(0),
             send_window,
             unread: Mutex::new(UnreadBytes {
                 streams: BTreeMap::new(),
@@ -154,7 +157,7 @@ impl FlowCredit {
     pub(crate) async fn share_link(&self) {
         tokio::select! {
             _ = self.quic.closed() => {}
-            () = self.streams.shares.watch_idle() => {}
+            () = self.streams.shares.watch_idle(|| self.attach_to_controller()) => {}
         }
     }
 
@@ -245,7 +248,7 @@ pub(crate) struct SendAccount {
     /// Whether the stream carries reports about other streams.
     pub(crate) is_reporting: bool,
     /// Whether the stream needs no grants, and can use all of the send window. Other streams leave
-    /// an eighth.
+    /// at least an eighth.
     pub(crate) is_urgent: bool,
 }
 
@@ -300,11 +303,12 @@ impl SendAccount {
     /// Runs `write` with the part of the send window that the content of transfers cannot use.
     pub(crate) fn with_reserve<T>(&self, write: impl FnOnce() -> T) -> T {
         let FlowCredit { quic, send_window, .. } = &*self.credit;
-        quic.set_send_window(if self.is_urgent {
-            *send_window
-        } else {
-            send_window - send_window / 8
-        });
+        let left_to_others = match (self.is_urgent, self.is_bulk) {
+            (true, _) => 0,
+            (false, false) => send_window / 8,
+            (false, true) => send_window / 16 * 3,
+        };
+        quic.set_send_window(send_window - left_to_others);
         let written = write();
         quic.set_send_window(shared_send_window(*send_window));
         written
@@ -339,6 +343,9 @@ impl SendAccount {
         if self.is_bulk {
             self.credit.release(self.id);
         }
+        if self.is_urgent {
+            self.shares().discarded_urgent();
+        }
     }
 }
 
@@ -366,8 +373,8 @@ pub(crate) struct RecvAccount {
     read: u64,
     reported: u64,
     is_bulk: bool,
-    /// Whether the bytes belong to a large request or message.
-    pub(crate) is_in_request: bool,
+    /// Length of the large request or message that the stream is reading, or 0.
+    request_len: u64,
 }
 
 impl RecvAccount {
@@ -378,7 +385,7 @@ impl RecvAccount {
             read: 0,
             reported: 0,
             is_bulk: false,
-            is_in_request: false,
+            request_len: 0,
         }
     }
 
@@ -386,6 +393,19 @@ impl RecvAccount {
     /// read.
     pub(crate) fn request_bytes(&self) -> u64 {
         self.credit.request_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the total length of those that they are reading now.
+    pub(crate) fn awaited_bytes(&self) -> u64 {
+        self.credit.awaited_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Records the length of the large request or message that follows, or 0 after its end.
+    pub(crate) fn set_request_len(&mut self, len: u64) {
+        let before = std::mem::replace(&mut self.request_len, len);
+        if len != before {
+            self.credit.awaited_bytes.fetch_add(len.wrapping_sub(before), Ordering::Relaxed);
+        }
     }
 
     /// Starts the reports.
@@ -396,7 +416,7 @@ impl RecvAccount {
 
     pub(crate) fn read(&mut self, bytes: usize) {
         self.read += bytes as u64;
-        if self.is_in_request {
+        if self.request_len > 0 {
             self.credit.request_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }
         if self.is_bulk && self.read - self.reported >= self.credit.step.load(Ordering::Relaxed) {
@@ -408,6 +428,7 @@ impl RecvAccount {
 
 impl Drop for RecvAccount {
     fn drop(&mut self) {
+        self.set_request_len(0);
         if self.is_bulk && self.credit.step.load(Ordering::Relaxed) != NEVER {
             self.credit.report(self.id, DROPPED);
         }

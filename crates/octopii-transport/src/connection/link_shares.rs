@@ -25,8 +25,14 @@ use tokio::time::sleep;
 /// Longest write that counts as small, in bytes. That is a call of 4 KiB with its metadata.
 pub(crate) const SMALL_WRITE: usize = 8 << 10;
 
-/// Least size of a grant. Otherwise, a grant has one congestion window, and a bucket holds two.
+/// A grant has at most one congestion window, or these bytes if they are more. A bucket holds two.
 const MIN_GRANT: u64 = SMALL_WRITE as u64;
+
+/// Large writes that have to wait take turns of this many seconds of the link, and of at least one
+/// packet. Shorter turns would cost CPU time. With longer ones, a server would wait too long for the
+/// progress of a request.
+const TURN_SECONDS: f64 = 0.001;
+const MIN_TURN: u64 = 1_200;
 
 /// Interval at which a connection with waiting writes checks whether it is idle.
 const IDLE_CHECK: Duration = Duration::from_millis(25);
@@ -52,6 +58,8 @@ pub(crate) struct LinkShares {
 #[derive(Debug, Default)]
 struct ShareState {
     window: u64,
+    /// In bytes per second.
+    rate: f64,
     /// Bytes of consensus that have not been sent. They pass all others, and earn no grants.
     unsent_urgent: u64,
     /// Levels of the buckets in bytes: one for the small writes, and one for both sizes.
@@ -78,28 +86,53 @@ struct GrantRequest {
     granted: oneshot::Sender<u64>,
 }
 
-/// The age of a write that needs several grants.
+/// The place of a stream in the queues.
 #[derive(Debug, Default)]
-pub(crate) struct WriteTicket(Option<u64>);
+pub(crate) struct WriteTurn {
+    /// The age of the current write, if it has had to wait.
+    ticket: Option<u64>,
+    /// Bytes that are left of the latest turn. Without them, a stream of short writes would get less
+    /// of the link than one of long writes.
+    left: u64,
+}
+
+impl WriteTurn {
+    pub(crate) fn begin_write(&mut self) {
+        self.ticket = None;
+    }
+
+    /// Begins a `turn` of some bytes. Returns how many of the requested `len` it grants.
+    pub(crate) fn begin(&mut self, turn: u64, len: u64) -> u64 {
+        self.left = turn.saturating_sub(len);
+        turn.min(len)
+    }
+}
 
 /// The answer to a request for a grant.
 pub(crate) enum Grant {
     /// The number of bytes that the stream may write.
     Now(u64),
-    /// Yields that number. A write that is not polled holds up no other one.
+    /// Yields the bytes of a turn. A write that is not polled holds up no other one.
     Later(oneshot::Receiver<u64>),
 }
 
 impl LinkShares {
     /// Requests a grant for some of the next `len` bytes of a write.
-    pub(crate) fn request(&self, size: WriteSize, len: u64, ticket: &mut WriteTicket) -> Grant {
+    pub(crate) fn request(&self, size: WriteSize, len: u64, turn: &mut WriteTurn) -> Grant {
         let mut state = self.state.lock();
+        if size == WriteSize::Large && turn.left > 0 {
+            let len = turn.begin(turn.left, len);
+            state.charge(size, len);
+            return Grant::Now(len);
+        }
         if state.queue(size).waiters.is_empty() && state.has_room(size) {
-            return Grant::Now(state.charge(size, len));
+            let len = len.min(state.max_grant());
+            state.charge(size, len);
+            return Grant::Now(len);
         }
 
         state.tickets += 1;
-        let ticket = *ticket.0.get_or_insert(state.tickets);
+        let ticket = *turn.ticket.get_or_insert(state.tickets);
         let (granted, grant) = oneshot::channel();
         let waiters = &mut state.queue(size).waiters;
         // During an outage, the requests of cancelled calls would add up.
@@ -126,8 +159,18 @@ impl LinkShares {
         self.state.lock().unsent_urgent += len;
     }
 
-    pub(crate) fn set_window(&self, window: u64) {
-        self.state.lock().window = window;
+    /// Records that consensus has abandoned a stream, so that its bytes may never be sent.
+    pub(crate) fn discarded_urgent(&self) {
+        self.state.lock().unsent_urgent = 0;
+    }
+
+    /// Starts again with a new controller. What the link has carried before it is unknown.
+    pub(crate) fn restart(&self, window: u64) {
+        self.expects_ack.store(false, Relaxed);
+        let mut state = self.state.lock();
+        state.window = window;
+        state.empty_buckets();
+        state.grant();
     }
 
     /// Records that the connection has sent `len` bytes.
@@ -142,11 +185,18 @@ impl LinkShares {
         state.grant();
     }
 
-    /// Records acknowledgements, and the congestion `window` after them.
-    pub(crate) fn acknowledged(&self, window: u64, in_flight: u64, is_app_limited: bool) {
+    /// Records acknowledgements, and the congestion `window` and the `rate` after them.
+    pub(crate) fn acknowledged(
+        &self,
+        window: u64,
+        rate: f64,
+        in_flight: u64,
+        is_app_limited: bool,
+    ) {
         self.expects_ack.store(in_flight > 0, Relaxed);
         let mut state = self.state.lock();
         state.window = window;
+        state.rate = rate;
         if is_app_limited {
             state.empty_buckets();
         }
@@ -154,15 +204,19 @@ impl LinkShares {
     }
 
     /// Empties the buckets of an idle connection that gets no acknowledgement to say so. That
-    /// happens if grants stay unused, because their calls are cancelled or lack credit. Never
-    /// returns.
-    pub(crate) async fn watch_idle(&self) {
+    /// happens if grants stay unused, because their calls are cancelled or lack credit. A new
+    /// controller reports nothing either, until `attach` has found it. Never returns.
+    pub(crate) async fn watch_idle(&self, attach: impl Fn()) {
         loop {
             self.has_waiters.notified().await;
             while self.begin_idle_check() {
                 sleep(IDLE_CHECK).await;
-                let mut state = self.state.lock();
-                if !state.has_sent && !self.expects_ack.load(Relaxed) {
+                if self.state.lock().has_sent {
+                    continue;
+                }
+                attach();
+                if !self.expects_ack.load(Relaxed) {
+                    let mut state = self.state.lock();
                     state.empty_buckets();
                     state.grant();
                 }
@@ -198,14 +252,20 @@ impl ShareState {
         level < self.max_grant().saturating_mul(2)
     }
 
-    /// Grants some of `len` bytes, and returns their number.
-    fn charge(&mut self, size: WriteSize, len: u64) -> u64 {
-        let len = len.min(self.max_grant());
+    /// Returns the bytes that a write gets after its wait.
+    fn turn(&self, size: WriteSize, len: u64) -> u64 {
+        let turn = match size {
+            WriteSize::Small => len,
+            WriteSize::Large => MIN_TURN.max((self.rate * TURN_SECONDS) as u64),
+        };
+        turn.min(self.max_grant())
+    }
+
+    fn charge(&mut self, size: WriteSize, len: u64) {
         self.total_level += len;
         if size == WriteSize::Small {
             self.small_level += len;
         }
-        len
     }
 
     /// Serves the waiting writes, as far as their buckets have room.
@@ -214,9 +274,10 @@ impl ShareState {
             while self.has_room(size)
                 && let Some(request) = self.queue(size).pop()
             {
-                let len = self.charge(size, request.len);
+                let turn = self.turn(size, request.len);
+                self.charge(size, turn.min(request.len));
                 // An error means that the write has just been cancelled.
-                let _ = request.granted.send(len);
+                let _ = request.granted.send(turn);
             }
         }
     }
@@ -244,6 +305,45 @@ impl GrantQueue {
                 self.is_turn_of_oldest = !self.is_turn_of_oldest;
                 return Some(request);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WINDOW: u64 = 500_000;
+
+    /// Returns the shares of a link with this rate, on which large writes have to wait.
+    fn full_link(rate: f64) -> LinkShares {
+        let shares = LinkShares::default();
+        shares.acknowledged(WINDOW, rate, WINDOW, false);
+        for _ in 0..2 {
+            shares.request(WriteSize::Large, WINDOW, &mut WriteTurn::default());
+        }
+        shares
+    }
+
+    /// Returns the bytes that writes of `len` bytes get with one wait.
+    fn bytes_of_a_turn(shares: &LinkShares, len: u64) -> u64 {
+        let mut turn = WriteTurn::default();
+        let Grant::Later(mut grant) = shares.request(WriteSize::Large, len, &mut turn) else {
+            panic!("the link has room");
+        };
+        shares.sent(1_000);
+        let mut bytes = turn.begin(grant.try_recv().unwrap(), len);
+        while let Grant::Now(len) = shares.request(WriteSize::Large, len, &mut turn) {
+            bytes += len;
+        }
+        bytes
+    }
+
+    #[test]
+    fn turn_follows_the_rate_and_not_the_length_of_the_writes() {
+        for len in [16 << 10, 1 << 20] {
+            assert_eq!(bytes_of_a_turn(&full_link(125e6), len), 125_000);
+            assert_eq!(bytes_of_a_turn(&full_link(8e3), len), MIN_TURN);
         }
     }
 }

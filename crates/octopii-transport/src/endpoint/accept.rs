@@ -362,6 +362,9 @@ fn replace(shared: Arc<EndpointShared>, connection: Connection) -> BoxFuture<'st
 
 /// Passes the streams of a connection to the acceptors, until the connection is closed.
 async fn serve_streams(shared: Arc<EndpointShared>, connection: Connection) {
+    let credit = Arc::clone(&connection.state().credit);
+    shared.executor.spawn(async move { credit.share_link().await });
+
     // Only the member that has dialled knows whether consensus uses the second one of its TCP
     // connections.
     let can_have_twin = connection.is_tcp()

@@ -79,9 +79,6 @@ impl PeerWelcome {
     ) {
         connection.set_instance(self.instance);
         let credit = Arc::clone(&connection.state().credit);
-        let sharing = Arc::clone(&credit);
-        shared.executor.spawn(async move { sharing.share_link().await });
-
         let Some((peer_streams, recv)) = self.rest else { return credit.stop_reports() };
         connection.set_peer_streams(peer_streams);
         let streams =

@@ -242,7 +242,7 @@ async fn a_connection_survives_an_address_change() {
     let mut incoming = acceptor.accept().await.unwrap();
     assert_eq!(incoming.recv.read_frame(10).await.unwrap().unwrap(), &[7][..]);
     let before = incoming.connection.remote_addr();
-    client.rebind_abstract(simulated_socket("127.0.0.1:0".parse().unwrap())).unwrap();
+    client.rebind_abstract(simulated_socket("127.0.0.2:0".parse().unwrap())).unwrap();
     send.write_all(&[1, 0, 0, 0, 8]).await.unwrap();
     assert_eq!(incoming.recv.read_frame(10).await.unwrap().unwrap(), &[8][..]);
     assert_ne!(incoming.connection.remote_addr(), before);
@@ -250,6 +250,13 @@ async fn a_connection_survives_an_address_change() {
     let mut answer = [0; 5];
     recv.read_exact(&mut answer).await.unwrap();
     assert_eq!(answer, [1, 0, 0, 0, 9]);
+    // quinn has a new congestion controller, which must grant the writes.
+    let mut long_answer = vec![0; 500_000];
+    let sending = incoming.send.write_chunk(vec![9; long_answer.len()].into());
+    let answering = async { tokio::join!(sending, recv.read_exact(&mut long_answer)) };
+    let (sent, read) = tokio::time::timeout(Duration::from_millis(500), answering).await.unwrap();
+    sent.unwrap();
+    read.unwrap();
     // The statistics show the new address.
     assert_eq!(a.connections()[0].remote, incoming.connection.remote_addr());
 }

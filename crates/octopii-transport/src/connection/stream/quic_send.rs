@@ -12,11 +12,11 @@ use tokio::sync::oneshot;
 use super::{ABANDONED, StreamError, code_of, lost, write_error};
 use crate::connection::activity::ActivityGuard;
 use crate::connection::credit::SendAccount;
-use crate::connection::link_shares::{Grant, SMALL_WRITE, WriteSize, WriteTicket};
+use crate::connection::link_shares::{Grant, SMALL_WRITE, WriteSize, WriteTurn};
 
-/// quinn's priority for each step of the application's. The large writes lie between 0 and -1, in
+/// Number of quinn's priorities between the application's 0 and -1. The large writes have them, in
 /// the order of their grants. Small writes have quinn's default, so most streams need no change.
-const PRIORITY_STEP: i32 = 1 << 20;
+const LARGE_PRIORITIES: u32 = 1 << 20;
 
 /// Dropping this before [`finish`](Self::finish) resets the stream.
 #[derive(Debug)]
@@ -26,10 +26,12 @@ pub(crate) struct QuicSend {
     written: u64,
     /// The class of the latest write.
     class: WriteClass,
-    /// Whether the priority stays as it was set, instead of following the class.
+    turn: WriteTurn,
+    /// Whether the priority stays as it was set, instead of following the class. Such a stream needs
+    /// no grants.
     has_fixed_priority: AtomicBool,
-    /// Whether the latest write waits for a grant, or was cancelled during that wait.
-    pub(super) waits_for_link: bool,
+    /// Whether the latest write has had to wait for a grant.
+    pub(super) has_waited_for_link: bool,
     pub(super) account: Option<SendAccount>,
     _in_use: Option<ActivityGuard>,
 }
@@ -53,8 +55,9 @@ impl QuicSend {
             done: false,
             written: 0,
             class: WriteClass::Granted(WriteSize::Small),
+            turn: WriteTurn::default(),
             has_fixed_priority: AtomicBool::new(false),
-            waits_for_link: false,
+            has_waited_for_link: false,
             account,
             _in_use: in_use,
         }
@@ -87,16 +90,20 @@ impl QuicSend {
             account.note_write(is_small_calls);
         }
 
-        let mut ticket = WriteTicket::default();
+        self.turn.begin_write();
         while let left @ 1.. = total_len(data) {
             let room = self.room();
             if room == 0 {
                 self.wait_for_room().boxed().await?;
                 continue;
             }
-            let allowed = match self.request_grant(left.min(room), &mut ticket) {
+            let wanted = left.min(room);
+            let allowed = match self.request_grant(wanted) {
                 Grant::Now(len) => len,
-                Grant::Later(grant) => self.wait_for_grant(grant).boxed().await?,
+                Grant::Later(grant) => {
+                    let turn = self.wait_for_turn(grant).boxed().await?;
+                    self.turn.begin(turn, wanted)
+                }
             };
             self.keep_order();
             self.write_granted(data, allowed).await?;
@@ -107,7 +114,7 @@ impl QuicSend {
     /// Sets the class for the next write. A priority applies to all unsent bytes of a stream, so
     /// that of a transfer never rises again.
     fn classify(&mut self, is_small: bool) {
-        self.waits_for_link = false;
+        self.has_waited_for_link = false;
         let Some(account) = &self.account else { return };
         let class = match self.class {
             _ if account.is_urgent => WriteClass::Urgent,
@@ -120,10 +127,10 @@ impl QuicSend {
             return;
         }
         match class {
-            WriteClass::Urgent => self.prioritize(PRIORITY_STEP),
+            WriteClass::Urgent => self.prioritize(1),
             WriteClass::Granted(WriteSize::Small) => self.prioritize(0),
             WriteClass::Granted(WriteSize::Large) => {}
-            WriteClass::TransferContent => self.prioritize(-PRIORITY_STEP),
+            WriteClass::TransferContent => self.prioritize(quic_priority(-1)),
         }
     }
 
@@ -133,7 +140,7 @@ impl QuicSend {
         if let Some(account) = &self.account
             && self.class == WriteClass::Granted(WriteSize::Large)
         {
-            let position = account.shares().next_position() % (PRIORITY_STEP as u32 - 1);
+            let position = account.shares().next_position() % LARGE_PRIORITIES;
             self.prioritize(-1 - position as i32);
         }
     }
@@ -145,10 +152,12 @@ impl QuicSend {
         }
     }
 
-    fn request_grant(&self, len: u64, ticket: &mut WriteTicket) -> Grant {
+    fn request_grant(&mut self, len: u64) -> Grant {
         match (&self.account, self.class) {
-            (Some(account), WriteClass::Granted(size)) => {
-                account.shares().request(size, len, ticket)
+            (Some(account), WriteClass::Granted(size))
+                if !self.has_fixed_priority.load(Relaxed) =>
+            {
+                account.shares().request(size, len, &mut self.turn)
             }
             _ => Grant::Now(len),
         }
@@ -217,14 +226,13 @@ impl QuicSend {
     }
 
     /// Waits until the link has room, or until writing is useless.
-    async fn wait_for_grant(&mut self, grant: oneshot::Receiver<u64>) -> Result<u64, StreamError> {
-        self.waits_for_link = true;
+    async fn wait_for_turn(&mut self, grant: oneshot::Receiver<u64>) -> Result<u64, StreamError> {
+        self.has_waited_for_link = true;
         let granted = tokio::select! {
             biased;
             Ok(len) = grant => Some(len),
             _ = self.inner.stopped() => None,
         };
-        self.waits_for_link = false;
         match granted {
             Some(len) => Ok(len),
             None => Err(self.reason_of_end().await),
@@ -260,7 +268,7 @@ impl QuicSend {
     pub(crate) fn set_priority(&self, priority: i32) {
         self.has_fixed_priority.store(true, Relaxed);
         // An error means that the stream is closed.
-        let _ = self.inner.set_priority(priority.saturating_mul(PRIORITY_STEP));
+        let _ = self.inner.set_priority(quic_priority(priority));
     }
 
     /// Waits until [`stopped`](Self::stopped) has its result, without a borrow of the stream.
@@ -278,6 +286,11 @@ impl QuicSend {
             }
         }
     }
+}
+
+/// Returns quinn's priority for one of the application.
+fn quic_priority(priority: i32) -> i32 {
+    if priority < 0 { priority.saturating_sub_unsigned(LARGE_PRIORITIES) } else { priority }
 }
 
 fn total_len(data: &[Bytes]) -> u64 {

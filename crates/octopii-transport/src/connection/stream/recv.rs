@@ -11,7 +11,9 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::detours::{DetourReader, DetourRegistry, ReadOutcome};
 use super::{StreamError, read_error};
-use crate::arrival::{ARRIVAL_PERIOD, MAX_PERIODS_IN_QUEUE, keeps_arriving};
+use crate::arrival::{
+    ARRIVAL_PERIOD, MAX_PERIODS_IN_QUEUE, keep_arriving_together, keeps_arriving,
+};
 use crate::connection::activity::ActivityGuard;
 use crate::connection::credit::RecvAccount;
 use crate::connection::link_shares::SMALL_WRITE;
@@ -269,7 +271,9 @@ impl RecvStream {
             }
             periods_in_queue += 1;
             let all_arrived = (self.request_bytes() - all_before) as usize;
-            if !keeps_arriving(len, all_arrived) || periods_in_queue > MAX_PERIODS_IN_QUEUE {
+            let all_len = self.account.as_ref().map_or(0, RecvAccount::awaited_bytes) as usize;
+            let is_queued = keep_arriving_together(len, all_len, all_arrived);
+            if !is_queued || periods_in_queue > MAX_PERIODS_IN_QUEUE {
                 return read;
             }
         }
@@ -277,11 +281,17 @@ impl RecvStream {
 
     /// Reads the next frame. If it is large, its bytes count as the progress of the peer's requests.
     async fn read_request(&mut self, limit: usize) -> Result<Option<Bytes>, StreamError> {
-        let len = self.frame_len(limit).await?;
+        let large_len = self.frame_len(limit).await?.filter(|len| *len > SMALL_WRITE);
+        self.set_request_len(large_len.unwrap_or(0));
+        let frame = self.read_frame(limit).await;
+        self.set_request_len(0);
+        frame
+    }
+
+    fn set_request_len(&mut self, len: usize) {
         if let Some(account) = &mut self.account {
-            account.is_in_request = len > Some(SMALL_WRITE);
+            account.set_request_len(len as u64);
         }
-        self.read_frame(limit).await
     }
 
     fn request_bytes(&self) -> u64 {

@@ -158,7 +158,7 @@ impl SendStream {
 
     /// Like [`write_chunks`](Self::write_chunks) or, if `is_small_calls`, like
     /// [`write_small_calls`](Self::write_small_calls). Fails if the peer has not made room within
-    /// the `limit`. The time starts again if the write is waiting for the link instead.
+    /// the `limit`. The time starts again if the write has waited for the link meanwhile.
     #[doc(hidden)]
     pub async fn write_unless_unread(
         &mut self,
@@ -171,7 +171,7 @@ impl SendStream {
         };
         loop {
             let written = timeout(limit, quic.write(data, is_small_calls)).await;
-            if written.is_ok() || !quic.waits_for_link {
+            if written.is_ok() || !quic.has_waited_for_link {
                 return written;
             }
         }
@@ -224,7 +224,8 @@ impl SendStream {
     /// Raft has 1, and small writes of other streams have 0. Large writes of calls and messages
     /// follow, and then the content of transfers, with -1.
     ///
-    /// With any priority, calls and messages leave a third of a full link to transfers.
+    /// By default, calls and messages also leave a third of a full link to transfers. A stream with a
+    /// priority of its own does not, so it can stall all streams below it.
     pub fn set_priority(&self, priority: i32) {
         match &self.route {
             SendRoute::Quic(quic) => quic.set_priority(priority),
