@@ -32,6 +32,9 @@ pub(crate) enum RetryRule {
 /// Time after which the client also asks the next node, although a node has received the request.
 const ASK_NEXT: Duration = Duration::from_millis(500);
 
+/// With this many bytes in that time, an answer is arriving. Further ones would only share its link.
+const ARRIVING: u64 = 2 << 10;
+
 /// Time after which the client checks that the node with its command still reaches a quorum.
 const CHECK_QUORUM: Duration = Duration::from_millis(250);
 
@@ -177,7 +180,8 @@ impl Client {
         let sleep = |time| self.endpoint.executor().sleep(time);
         let timer = async || {
             if rule != RetryRule::Numbered {
-                return sleep(ASK_NEXT + self.hold).await;
+                sleep(self.hold).await;
+                return self.wait_for_silence(asked).await;
             }
             // Each copy of a command adds an entry to the log, so the client waits as long as the
             // node can commit it.
@@ -191,6 +195,17 @@ impl Client {
             () = timer() => {}
             // A wrong doubt costs only a copy of the request.
             () = asked.doubted() => {}
+        }
+    }
+
+    /// Waits until a node has sent next to nothing for [`ASK_NEXT`].
+    async fn wait_for_silence(&self, node: &Connection) {
+        loop {
+            let before = node.stats().bytes_received;
+            self.endpoint.executor().sleep(ASK_NEXT).await;
+            if node.stats().bytes_received < before + ARRIVING {
+                return;
+            }
         }
     }
 

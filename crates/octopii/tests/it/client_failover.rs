@@ -185,6 +185,21 @@ async fn an_answer_over_the_limit_is_not_requested_again() {
     assert!(nodes.iter().all(|node| node.asked() <= 1));
 }
 
+#[simulated]
+async fn an_answer_that_arrives_slowly_is_not_requested_again() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let answer = Bytes::from(vec![0; 300_000]);
+    let nodes = [1, 2]
+        .map(|id| FixedAnswerNode::new(&authority, (id, PeerRole::Member), Ok(answer.clone())));
+    for node in &nodes {
+        let one_mbit = loopback::Link { rate: 125_000, ..loopback::Link::default() };
+        loopback::set_link(node.endpoint.local_addr(), one_mbit);
+    }
+    let client = client(&authority, &[&nodes[0], &nodes[1]]);
+    assert!(client.query("x".into()).await.unwrap() == answer);
+    assert_eq!(nodes[0].asked() + nodes[1].asked(), 1);
+}
+
 /// The first node holds the request and does not answer. The next one returns that it has not made
 /// the change.
 #[simulated]
