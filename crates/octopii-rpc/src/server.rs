@@ -52,8 +52,8 @@ pub struct ServerOptions {
     ///
     /// The default of 10 s starts again as long as 1 % of the request's length, and at least 1 KiB,
     /// arrives within it. For up to an hour, the other requests over 8 KiB on the connection count
-    /// too. With the default, a message of a stream also waits for free memory until the deadline
-    /// of its call. Any other value limits the total time.
+    /// too, if 0.1 % of their total length arrives. With the default, a message of a stream also
+    /// waits for free memory until the deadline of its call. Any other value limits the total time.
     pub request_timeout: Duration,
     /// Timeout for a caller that does not read a waiting response, or sends no request although the
     /// call cannot continue without one. Default: 5 min.

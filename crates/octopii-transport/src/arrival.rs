@@ -6,7 +6,7 @@ use std::time::Duration;
 pub const ARRIVAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// In each period, at least one of this many parts of the content must arrive, and
-/// [`MIN_PROGRESS`] bytes. A peer that only trickles therefore holds its memory for one period.
+/// [`MIN_PROGRESS`] bytes. A peer that only trickles therefore soon loses most of its memory.
 const PARTS: usize = 100;
 const MIN_PROGRESS: usize = 1 << 10;
 

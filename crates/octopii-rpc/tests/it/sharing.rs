@@ -343,6 +343,23 @@ async fn response_that_waits_for_the_link_is_not_idle() {
 }
 
 #[simulated]
+async fn unread_download_ends_beside_busy_ones() {
+    let options = ServerOptions { stream_idle: ms(100), ..ServerOptions::default() };
+    let scene = Scene::with(1000, ms(2), options);
+    let addr = scene.callee.local_addr();
+    let opening = scene.client.server_stream::<_, Bytes>(addr, "export", &1_000_000_usize, HOUR);
+    let mut unread = opening.await.unwrap();
+    let reading_late = async {
+        sleep(ms(1300)).await;
+        while unread.next().await.unwrap().is_ok() {}
+    };
+    tokio::select! {
+        () = reading_late => {}
+        _ = scene.shares([Downloads(3, 1 << 20)], ms(1800)) => panic!("the download goes on"),
+    }
+}
+
+#[simulated]
 async fn calls_that_are_never_polled_again_hold_up_no_others() {
     let scene = Scene::new(10, ms(10));
     scene.take(64).await;

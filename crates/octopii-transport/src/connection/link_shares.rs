@@ -103,7 +103,7 @@ impl WriteTurn {
 
     /// Begins a `turn` of some bytes. Returns how many of the requested `len` it grants.
     pub(crate) fn begin(&mut self, turn: u64, len: u64) -> u64 {
-        self.left = turn.saturating_sub(len);
+        self.left = self.left.max(turn.saturating_sub(len));
         turn.min(len)
     }
 }
@@ -120,8 +120,11 @@ impl LinkShares {
     /// Requests a grant for some of the next `len` bytes of a write.
     pub(crate) fn request(&self, size: WriteSize, len: u64, turn: &mut WriteTurn) -> Grant {
         let mut state = self.state.lock();
-        if size == WriteSize::Large && turn.left > 0 {
-            let len = turn.begin(turn.left, len);
+        // Many streams can have the rest of a turn, so it has a limit too.
+        let may_exceed = state.total_level < state.max_grant().saturating_mul(4);
+        if size == WriteSize::Large && turn.left > 0 && may_exceed {
+            let len = len.min(turn.left);
+            turn.left -= len;
             state.charge(size, len);
             return Grant::Now(len);
         }

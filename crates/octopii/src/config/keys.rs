@@ -311,7 +311,7 @@ keys! { |draft, value|
     config.rpc.request_memory_per_peer = value.size(MEMORY)?;
     /// Time limit for receiving a complete request, or each message in a streaming call. If unset,
     /// the limit starts again as long as the large requests of the connection together receive 1 %
-    /// of this request's length within it, and at least 1 KiB.
+    /// of this request's length within it, 0.1 % of their total length, and at least 1 KiB.
     config.rpc.request_timeout = total_limit(value.time(TIMEOUT)?);
     /// A streaming call fails if the caller takes longer than this to read a response or to send
     /// the next request.

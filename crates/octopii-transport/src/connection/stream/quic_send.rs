@@ -30,10 +30,17 @@ pub(crate) struct QuicSend {
     /// Whether the priority stays as it was set, instead of following the class. Such a stream needs
     /// no grants.
     has_fixed_priority: AtomicBool,
-    /// Whether the latest write has had to wait for a grant.
-    pub(super) has_waited_for_link: bool,
+    pub(super) link_wait: LinkWait,
     pub(super) account: Option<SendAccount>,
     _in_use: Option<ActivityGuard>,
+}
+
+/// The last wait for a grant in the latest write.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum LinkWait {
+    None,
+    Unfinished,
+    Finished,
 }
 
 /// How a write shares the link; see [`link_shares`](crate::connection::link_shares).
@@ -57,7 +64,7 @@ impl QuicSend {
             class: WriteClass::Granted(WriteSize::Small),
             turn: WriteTurn::default(),
             has_fixed_priority: AtomicBool::new(false),
-            has_waited_for_link: false,
+            link_wait: LinkWait::None,
             account,
             _in_use: in_use,
         }
@@ -114,7 +121,7 @@ impl QuicSend {
     /// Sets the class for the next write. A priority applies to all unsent bytes of a stream, so
     /// that of a transfer never rises again.
     fn classify(&mut self, is_small: bool) {
-        self.has_waited_for_link = false;
+        self.link_wait = LinkWait::None;
         let Some(account) = &self.account else { return };
         let class = match self.class {
             _ if account.is_urgent => WriteClass::Urgent,
@@ -227,12 +234,13 @@ impl QuicSend {
 
     /// Waits until the link has room, or until writing is useless.
     async fn wait_for_turn(&mut self, grant: oneshot::Receiver<u64>) -> Result<u64, StreamError> {
-        self.has_waited_for_link = true;
+        self.link_wait = LinkWait::Unfinished;
         let granted = tokio::select! {
             biased;
             Ok(len) = grant => Some(len),
             _ = self.inner.stopped() => None,
         };
+        self.link_wait = LinkWait::Finished;
         match granted {
             Some(len) => Ok(len),
             None => Err(self.reason_of_end().await),

@@ -10,7 +10,7 @@ use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
 use super::backlog::{self, BacklogChannels, BacklogWriter, SendBacklog};
-use super::quic_send::QuicSend;
+use super::quic_send::{LinkWait, QuicSend};
 use super::{RecvStream, StreamError, StreamKind};
 use crate::connection::activity::ActivityGuard;
 use crate::connection::credit::SendAccount;
@@ -158,7 +158,7 @@ impl SendStream {
 
     /// Like [`write_chunks`](Self::write_chunks) or, if `is_small_calls`, like
     /// [`write_small_calls`](Self::write_small_calls). Fails if the peer has not made room within
-    /// the `limit`. The time starts again if the write has waited for the link meanwhile.
+    /// the `limit`. The time starts again if the link has held up the write instead.
     #[doc(hidden)]
     pub async fn write_unless_unread(
         &mut self,
@@ -170,8 +170,14 @@ impl SendStream {
             return timeout(limit, self.write_chunks(data)).await;
         };
         loop {
+            let before = quic.written();
             let written = timeout(limit, quic.write(data, is_small_calls)).await;
-            if written.is_ok() || !quic.has_waited_for_link {
+            let is_link_slow = match quic.link_wait {
+                LinkWait::None => false,
+                LinkWait::Unfinished => true,
+                LinkWait::Finished => quic.written() > before,
+            };
+            if written.is_ok() || !is_link_slow {
                 return written;
             }
         }
