@@ -4,7 +4,6 @@
 pub(crate) mod printer;
 pub(crate) mod search;
 mod stream;
-pub(crate) mod to_all;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

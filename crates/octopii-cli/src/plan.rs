@@ -14,6 +14,7 @@ mod push;
 pub(crate) mod surprises;
 #[cfg(test)]
 mod tests;
+pub(crate) mod to_all;
 
 use std::fmt::Display;
 use std::path::Path;

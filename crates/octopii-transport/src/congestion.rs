@@ -6,11 +6,13 @@
 //! - [`cross_traffic`] detects other flows on the path. Beside them, the limit is higher.
 //! - [`probe`] detects the end of an interruption.
 //! - [`demand`] tells whether calls wait behind bulk data. Beside them, the limit is lower.
+//! - [`link_shares`] divides what the link carries between calls and transfers.
 //! - [`acks`] keeps two full windows from blocking each other.
 
 pub(crate) mod acks;
 mod cross_traffic;
 pub(crate) mod demand;
+pub(crate) mod link_shares;
 pub(crate) mod load;
 mod loss;
 mod path;
@@ -27,12 +29,12 @@ use std::time::Instant;
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics};
 use quinn_proto::RttEstimator;
 
-use crate::connection::link_shares::LinkShares;
 use crate::socket::jumbo::PeerDistance;
 use crate::socket::tunnels::{DatagramPath, PathSwitch, SelectedPath, SentTotals};
 use crate::{Congestion, Tunnels};
 use acks::{AckWindowBypass, ArrivalCounter};
 use demand::{DemandMeter, LatencyDemand, WriteCounts};
+use link_shares::LinkShares;
 use load::{LinkLoad, LoadMeter};
 use path::SHORT_PATH_LIMIT;
 use probe::ProbeAllowance;

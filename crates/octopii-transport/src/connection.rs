@@ -4,7 +4,6 @@ pub(crate) mod activity;
 pub(crate) mod bulk_state;
 pub(crate) mod credit;
 pub(crate) mod goaway;
-pub(crate) mod link_shares;
 pub(crate) mod queue;
 pub(crate) mod sampler;
 pub(crate) mod slots;

@@ -11,9 +11,9 @@ use octopii_ssh::internal::StopSignal;
 
 use self::printer::EventPrinter;
 use crate::context::CommandContext;
-use crate::delivery::{Delivery, Route, to_all};
+use crate::delivery::{Delivery, Route};
 use crate::exit::Failure;
-use crate::plan::{Plan, PushContent, surprises};
+use crate::plan::{Plan, PushContent, surprises, to_all};
 use crate::ticket;
 
 pub(crate) async fn run(

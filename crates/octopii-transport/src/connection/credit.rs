@@ -21,8 +21,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::congestion::link_shares::LinkShares;
 use crate::congestion::{self, StreamSignals};
-use crate::connection::link_shares::LinkShares;
 
 /// Offset in the report for a stream that its reader has dropped.
 const DROPPED: u64 = u64::MAX;

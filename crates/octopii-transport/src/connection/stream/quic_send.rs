@@ -10,9 +10,9 @@ use futures_util::FutureExt;
 use tokio::sync::oneshot;
 
 use super::{ABANDONED, StreamError, code_of, lost, write_error};
+use crate::congestion::link_shares::{Grant, SMALL_WRITE, WriteSize, WriteTurn};
 use crate::connection::activity::ActivityGuard;
 use crate::connection::credit::SendAccount;
-use crate::connection::link_shares::{Grant, SMALL_WRITE, WriteSize, WriteTurn};
 
 /// Number of quinn's priorities between the application's 0 and -1. The large writes have them, in
 /// the order of their grants. Small writes have quinn's default, so most streams need no change.
@@ -43,7 +43,7 @@ pub(super) enum LinkWait {
     Finished,
 }
 
-/// How a write shares the link; see [`link_shares`](crate::connection::link_shares).
+/// How a write shares the link; see [`link_shares`](crate::congestion::link_shares).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteClass {
     Urgent,

@@ -14,9 +14,9 @@ use super::{StreamError, read_error};
 use crate::arrival::{
     ARRIVAL_PERIOD, MAX_PERIODS_IN_QUEUE, keep_arriving_together, keeps_arriving,
 };
+use crate::congestion::link_shares::SMALL_WRITE;
 use crate::connection::activity::ActivityGuard;
 use crate::connection::credit::RecvAccount;
-use crate::connection::link_shares::SMALL_WRITE;
 
 /// Length of a frame header in bytes.
 const HEADER: usize = 4;
