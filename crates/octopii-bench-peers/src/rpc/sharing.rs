@@ -101,7 +101,7 @@ async fn sample(mix: Mix, small_calls: Load, server: Handle) -> Outcome<SharingS
     let sender = Transfer::start(&a, Arc::new(RealVfs), TransferOptions::default())?;
     let receiver = Transfer::start(&b, Arc::new(RealVfs), TransferOptions::default())?;
     let verified = Arc::new(AtomicU64::new(0));
-    receiver.receive(INBOX, Discard { verified: Arc::clone(&verified) });
+    receiver.receive(INBOX, Discard { whole: AtomicU64::new(0), verified: Arc::clone(&verified) });
 
     let mut loads = JoinSet::new();
     if mix.has_transfer {
@@ -168,6 +168,8 @@ async fn send_chunks(sender: Transfer, to: SocketAddr) -> Outcome<Infallible> {
 
 /// Receives chunks into memory, and counts their verified bytes.
 struct Discard {
+    /// Bytes of the finished chunks. One chunk follows the other.
+    whole: AtomicU64,
     verified: Arc<AtomicU64>,
 }
 
@@ -177,10 +179,10 @@ impl ReceivePolicy for Discard {
     }
 
     fn progress(&self, _: &Offer, verified: u64) {
-        // One chunk follows the other, so the count has only whole chunks before this one.
-        let whole = self.verified.load(Relaxed) / CHUNK as u64 * CHUNK as u64;
-        self.verified.store(whole + verified, Relaxed);
+        self.verified.fetch_max(self.whole.load(Relaxed) + verified, Relaxed);
     }
 
-    fn received(&self, _: ReceivedChunk) {}
+    fn received(&self, _: ReceivedChunk) {
+        self.whole.fetch_add(CHUNK as u64, Relaxed);
+    }
 }
