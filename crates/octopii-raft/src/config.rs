@@ -58,7 +58,7 @@ pub struct RaftConfig {
     /// second. Default: 30 s.
     pub bootstrap_timeout: Duration,
     /// Time limit for a follower to store and acknowledge one batch of entries. Each 16 KiB add a
-    /// second. Default: 2 s.
+    /// second, also those of earlier batches that it has not yet acknowledged. Default: 2 s.
     pub append_timeout: Duration,
     /// Time limit for the transfer of one snapshot or segment, and for its installation. Default: 1
     /// h.

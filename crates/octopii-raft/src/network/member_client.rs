@@ -48,7 +48,7 @@ use crate::stats::describe_reversion;
 /// Maximum number of concurrent append requests to one member.
 const MAX_CONCURRENT_APPENDS: usize = 16;
 
-/// Rate at which each of these requests must arrive, in bytes per second.
+/// Rate at which these requests must arrive together, in bytes per second.
 const MIN_APPEND_RATE: u64 = 16 << 10;
 
 pub(super) const NO_ROOM: &str = "the member's disk has no room";
@@ -100,6 +100,7 @@ impl RaftNetworkFactory<TypeConfig> for MemberNetwork {
             target,
             member: member.clone(),
             is_ordered: true,
+            unanswered: UnansweredBytes::default(),
             snapshot: SnapshotTransfer::default(),
         }
     }
@@ -117,6 +118,7 @@ pub(crate) struct MemberClient {
     /// Whether the append requests are numbered to keep their order. Heartbeats are not, because
     /// they must not wait for entries.
     is_ordered: bool,
+    unanswered: UnansweredBytes,
     pub(super) snapshot: SnapshotTransfer,
 }
 
@@ -136,9 +138,11 @@ impl MemberClient {
         let body =
             AppendRequest { header, position: position.map(|(position, _)| position), request }
                 .encode();
+        let _waiting = self.unanswered.add(body.len() as u64);
         let deadline = if self.is_ordered {
-            // With a fixed limit, large requests would never arrive over a slow link.
-            let transmission = Duration::from_secs(body.len() as u64 / MIN_APPEND_RATE);
+            // The request waits for the earlier ones. To send them again would only fill a slow
+            // link further.
+            let transmission = Duration::from_secs(self.unanswered.total() / MIN_APPEND_RATE);
             self.network.config.append_timeout + transmission
         } else {
             // openraft sends the next heartbeat only after this one has ended.
@@ -462,6 +466,33 @@ impl MemberInstance {
             Code::Aborted,
             "the member has restarted, so the leader restarts replication to it".to_owned(),
         ))
+    }
+}
+
+/// Counts the bytes of the append requests that wait for their answers.
+#[derive(Debug, Default)]
+struct UnansweredBytes(AtomicU64);
+
+/// Counts a request until it is dropped.
+struct UnansweredRequest<'a> {
+    all: &'a UnansweredBytes,
+    len: u64,
+}
+
+impl UnansweredBytes {
+    fn add(&self, len: u64) -> UnansweredRequest<'_> {
+        self.0.fetch_add(len, Ordering::Relaxed);
+        UnansweredRequest { all: self, len }
+    }
+
+    fn total(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for UnansweredRequest<'_> {
+    fn drop(&mut self) {
+        self.all.0.fetch_sub(self.len, Ordering::Relaxed);
     }
 }
 

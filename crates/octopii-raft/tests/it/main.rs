@@ -19,6 +19,7 @@ mod names;
 mod ports;
 mod replication;
 mod reused_ids;
+mod slow_links;
 mod snapshots;
 mod space;
 mod store;

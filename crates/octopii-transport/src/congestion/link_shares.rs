@@ -5,7 +5,7 @@
 //!
 //! | writes | priority in quinn | most of a full link |
 //! |---|---|---|
-//! | consensus | first | all |
+//! | consensus | first: small ones, and then large ones in order | all |
 //! | small ones, also those of transfers | second | 1/2 |
 //! | large ones of calls and messages | third, in order | 2/3, together with the small ones |
 //! | the content of transfers | last | all |

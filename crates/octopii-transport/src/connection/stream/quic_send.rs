@@ -14,8 +14,9 @@ use crate::congestion::link_shares::{Grant, SMALL_WRITE, WriteSize, WriteTurn};
 use crate::connection::activity::ActivityGuard;
 use crate::connection::credit::SendAccount;
 
-/// Number of quinn's priorities between the application's 0 and -1. The large writes have them, in
-/// the order of their grants. Small writes have quinn's default, so most streams need no change.
+/// Number of quinn's priorities on each side of the application's 0. The large writes have them, in
+/// their order: those of consensus above, and the others below. Small writes have quinn's default,
+/// so most streams need no change.
 const LARGE_PRIORITIES: u32 = 1 << 20;
 
 /// Dropping this before [`finish`](Self::finish) resets the stream.
@@ -46,7 +47,7 @@ pub(super) enum LinkWait {
 /// How a write shares the link; see [`link_shares`](crate::congestion::link_shares).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteClass {
-    Urgent,
+    Urgent(WriteSize),
     Granted(WriteSize),
     TransferContent,
 }
@@ -123,18 +124,22 @@ impl QuicSend {
     fn classify(&mut self, is_small: bool) {
         self.link_wait = LinkWait::None;
         let Some(account) = &self.account else { return };
+        let size = if is_small { WriteSize::Small } else { WriteSize::Large };
         let class = match self.class {
-            _ if account.is_urgent => WriteClass::Urgent,
+            _ if account.is_urgent => WriteClass::Urgent(size),
             WriteClass::TransferContent => WriteClass::TransferContent,
-            _ if is_small => WriteClass::Granted(WriteSize::Small),
-            _ if account.is_transfer => WriteClass::TransferContent,
-            _ => WriteClass::Granted(WriteSize::Large),
+            _ if account.is_transfer && !is_small => WriteClass::TransferContent,
+            _ => WriteClass::Granted(size),
         };
         if std::mem::replace(&mut self.class, class) == class {
             return;
         }
         match class {
-            WriteClass::Urgent => self.prioritize(1),
+            WriteClass::Urgent(WriteSize::Small) => self.prioritize(quic_priority(1)),
+            // A member can use an entry only after all earlier ones.
+            WriteClass::Urgent(WriteSize::Large) => {
+                self.prioritize(LARGE_PRIORITIES as i32 - next_position(account));
+            }
             WriteClass::Granted(WriteSize::Small) => self.prioritize(0),
             WriteClass::Granted(WriteSize::Large) => {}
             WriteClass::TransferContent => self.prioritize(quic_priority(-1)),
@@ -147,8 +152,7 @@ impl QuicSend {
         if let Some(account) = &self.account
             && self.class == WriteClass::Granted(WriteSize::Large)
         {
-            let position = account.shares().next_position() % LARGE_PRIORITIES;
-            self.prioritize(-1 - position as i32);
+            self.prioritize(-1 - next_position(account));
         }
     }
 
@@ -298,7 +302,11 @@ impl QuicSend {
 
 /// Returns quinn's priority for one of the application.
 fn quic_priority(priority: i32) -> i32 {
-    if priority < 0 { priority.saturating_sub_unsigned(LARGE_PRIORITIES) } else { priority }
+    priority.saturating_add(priority.signum() * LARGE_PRIORITIES as i32)
+}
+
+fn next_position(account: &SendAccount) -> i32 {
+    (account.shares().next_position() % LARGE_PRIORITIES) as i32
 }
 
 fn total_len(data: &[Bytes]) -> u64 {
