@@ -7,14 +7,16 @@ use std::fmt;
 use std::num::NonZeroU64;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::Connection;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 use zstd_safe::{CCtx, DCtx};
 
 use crate::protocol::blocks::buffer_pool::BufferPool;
-use crate::protocol::blocks::tuner::{CompressionTuner, LinkWait};
+use crate::protocol::blocks::tuner::{CompressionTuner, LinkWait, WorkTime};
 
 /// Supported levels. Higher levels take tens of MiB per transfer and do not help with blocks of
 /// 1 MiB.
@@ -71,21 +73,28 @@ impl Compressor {
             self.scratch.resize(room, 0);
         }
         let room = &mut self.scratch[..room];
-        let started = Instant::now();
         // An error means that the frame does not fit.
-        let len = self.context.compress(room, content, self.level).ok();
+        let (len, took) = measure(|| self.context.compress(room, content, self.level).ok());
         if let Some(tuner) = &mut self.tuner {
-            tuner.record(
-                self.level,
-                content.len(),
-                len.unwrap_or(content.len()),
-                started.elapsed(),
-            );
+            tuner.record(self.level, content.len(), len.unwrap_or(content.len()), took);
         }
         // A copy, because the frame waits for the network. It must not keep the memory of
         // a whole block until then.
         len.filter(|len| *len > 0).map(|len| Bytes::copy_from_slice(&room[..len]))
     }
+}
+
+fn measure<T>(work: impl FnOnce() -> T) -> (T, WorkTime) {
+    let thread_time =
+        || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+    let started = Instant::now();
+    let used_before = thread_time();
+    let result = work();
+
+    let used = thread_time().saturating_sub(used_before);
+    let elapsed = started.elapsed();
+    // A simulation has no processor time, because its clock stands still.
+    (result, WorkTime { processor: used.min(elapsed), elapsed })
 }
 
 /// Decompressor for the blocks of one transfer. Takes about 100 KiB.
@@ -149,6 +158,14 @@ mod tests {
         let mut content = vec![0; len];
         octopii_testkit::Rng::new(1).fill(&mut content);
         content
+    }
+
+    #[test]
+    fn time_without_a_core_is_no_cost() {
+        let pause = Duration::from_millis(200);
+        let (_sender, nothing) = std::sync::mpsc::channel::<()>();
+        let (_, took) = measure(|| nothing.recv_timeout(pause));
+        assert!(took.elapsed >= pause && took.processor < pause / 2, "{took:?}");
     }
 
     /// Reuses each context after a failure.

@@ -1,8 +1,8 @@
 //! Choice of the compression level. Contains decisions only: no clock and no network.
 //!
 //! All times are seconds per byte. The tuner compares the time that the sender waits for the link
-//! with the time that it needs to compress. Both are measured by the clock, so a busy processor
-//! makes compression expensive.
+//! with the processor time that it needs to compress. The wait for a core is no cost, because
+//! sending more bytes would need a core too. It only keeps the level low.
 //!
 //! The rate of a transfer would mislead, because a slow receiver lowers it too. The sender
 //! compresses a block directly before it sends it, so that a new decision applies at once.
@@ -53,14 +53,23 @@ impl LinkWait {
     }
 }
 
+/// The duration of one compression.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WorkTime {
+    pub(crate) processor: Duration,
+    /// Includes the waits for a core.
+    pub(crate) elapsed: Duration,
+}
+
 /// Selects the level for each block of one transfer.
 #[derive(Debug)]
 pub(crate) struct CompressionTuner {
     /// Recent content in bytes, its compressed size, and the seconds that the first level would
-    /// have taken.
+    /// have taken, on a processor and by the clock.
     content: f64,
     compressed: f64,
     seconds: f64,
+    elapsed: f64,
     /// Seconds that the link must still earn before the next trial.
     debt: f64,
     is_trial: bool,
@@ -73,7 +82,14 @@ impl CompressionTuner {
         let compressed = content * USUAL_RATIO;
         let seconds = content * USUAL_COST;
         // Without a debt, each short file would begin with a trial.
-        Self { content, compressed, seconds, debt: 1e6 * USUAL_COST, is_trial: false }
+        Self {
+            content,
+            compressed,
+            seconds,
+            elapsed: seconds,
+            debt: 1e6 * USUAL_COST,
+            is_trial: false,
+        }
     }
 
     /// Returns the level for the next `len` bytes, or `None` to send them as they are.
@@ -90,21 +106,23 @@ impl CompressionTuner {
             return (self.debt == 0.0).then_some(LEVELS[0].0);
         }
         self.debt = 0.0;
-        let is_hidden = |(_, factor): &(i32, f64)| factor * cost <= HIDDEN * ratio * wait;
+        let delay = self.elapsed / self.content;
+        let is_hidden = |(_, factor): &(i32, f64)| factor * delay <= HIDDEN * ratio * wait;
         Some(LEVELS.into_iter().rfind(is_hidden).unwrap_or(LEVELS[0]).0)
     }
 
     /// Records that `level` has turned `len` bytes into `compressed` bytes.
-    pub(crate) fn record(&mut self, level: i32, len: usize, compressed: usize, took: Duration) {
+    pub(crate) fn record(&mut self, level: i32, len: usize, compressed: usize, took: WorkTime) {
         let factor =
             LEVELS.iter().find(|(known, _)| *known == level).map_or(1.0, |(_, factor)| *factor);
         // Trials are rare, so the measurements before one are old.
         let kept = 0.5_f64.powf(len as f64 / MEMORY * if self.is_trial { 8.0 } else { 1.0 });
         self.content = kept * self.content + len as f64;
         self.compressed = kept * self.compressed + compressed as f64;
-        self.seconds = kept * self.seconds + took.as_secs_f64() / factor;
+        self.seconds = kept * self.seconds + took.processor.as_secs_f64() / factor;
+        self.elapsed = kept * self.elapsed + took.elapsed.as_secs_f64() / factor;
         if self.is_trial {
-            self.debt += took.as_secs_f64();
+            self.debt += took.processor.as_secs_f64();
         }
     }
 }
@@ -137,12 +155,9 @@ mod tests {
             let level = tuner.level(BLOCK, wait)?;
             let factor = LEVELS.iter().find(|(known, _)| *known == level).unwrap().1;
             let took = factor * BLOCK as f64 / (rate * 1e6);
-            tuner.record(
-                level,
-                BLOCK,
-                (ratio * BLOCK as f64) as usize,
-                Duration::from_secs_f64(took),
-            );
+            let time = Duration::from_secs_f64(took);
+            let time = WorkTime { processor: time, elapsed: time };
+            tuner.record(level, BLOCK, (ratio * BLOCK as f64) as usize, time);
             seconds += took;
             Some(level)
         };
@@ -188,9 +203,20 @@ mod tests {
         // The receiver's disk limits the rate, so the sender never waits for the link.
         let idle = LinkWait::new(30 << 20, Duration::ZERO, None);
         assert_eq!(run(&mut CompressionTuner::new(), 100, idle, TEXT).0, [None; 100]);
-        // Other processes slow the network and the compression down alike.
+        // A slow processor limits the network and the compression alike.
         let (levels, _) = run(&mut CompressionTuner::new(), 100, link(50.0), (60.0, 0.3));
         assert!(levels.iter().flatten().count() <= 3, "{levels:?}");
+    }
+
+    #[test]
+    fn wait_for_a_core_lowers_the_level_but_does_not_stop_compression() {
+        let mut tuner = CompressionTuner::new();
+        let took =
+            WorkTime { processor: Duration::from_millis(4), elapsed: Duration::from_millis(80) };
+        for _ in 0..50 {
+            tuner.record(1, BLOCK, BLOCK * 3 / 10, took);
+            assert_eq!(tuner.level(BLOCK, link(25.0)), Some(1));
+        }
     }
 
     #[test]
