@@ -6,11 +6,17 @@ use std::time::Duration;
 
 use octopii_macros::compile_once;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::client::{AuthorityPin, Invitation, JoinError, request_certificate};
 use super::ticket::Ticket;
-use crate::{Executor, Identity, NodeKey, Transport};
+use crate::{Backoff, Executor, Identity, IssuedCertificate, NodeKey, Transport};
+
+/// Pauses between the requests to a busy issuer.
+const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+
+/// Time for all requests to a busy issuer, as a multiple of the time for one.
+const BUSY_LIMITS: u32 = 12;
 
 /// Exchanges a ticket for an identity, like [`join`](crate::join()). Also returns the address that
 /// has answered.
@@ -18,6 +24,9 @@ use crate::{Executor, Identity, NodeKey, Transport};
 /// Asks all addresses of the ticket at the same time. Some of them may lead to other machines,
 /// because private addresses exist in many networks. Their answers count only if no address leads
 /// to the issuer.
+///
+/// `timeout` limits each request. An issuer that is busy with other machines is asked again, for
+/// twelve times as long.
 pub async fn join_with_ticket(
     executor: &Executor,
     ticket: &Ticket,
@@ -58,10 +67,7 @@ async fn request_from_all(
         let invitation = invitation.clone();
         let key = Arc::clone(&key);
         requests.spawn(async move {
-            let address = to.to_string();
-            let request = request_certificate(&executor, &invitation, &key, to, &address);
-            let answer = timeout(limit, request).await;
-            (to, answer.unwrap_or(Err(JoinError::Unreachable(address))))
+            (to, request_while_busy(&executor, &invitation, &key, to, limit).await)
         });
     }
 
@@ -89,8 +95,41 @@ async fn request_from_all(
     Err(error.unwrap_or(JoinError::ShuttingDown))
 }
 
+/// Repeats a request that the node at `to` refuses before the handshake, as it does with a crowd.
+/// `limit` applies to each request.
+async fn request_while_busy(
+    executor: &Executor,
+    invitation: &Invitation,
+    key: &NodeKey,
+    to: SocketAddr,
+    limit: Duration,
+) -> Result<IssuedCertificate, JoinError> {
+    let address = to.to_string();
+    let end = Executor::after(Instant::now(), limit.saturating_mul(BUSY_LIMITS));
+    let mut refusals = 0;
+    loop {
+        let answer = timeout(limit, request_certificate(executor, invitation, key, to, &address));
+        match answer.await.unwrap_or_else(|_| Err(JoinError::Unreachable(address.clone()))) {
+            Err(JoinError::Closed(_)) if Instant::now() < end => {}
+            // A busy issuer can also be late with its answer.
+            Err(JoinError::Unreachable(_) | JoinError::Lost { .. })
+                if refusals > 0 && Instant::now() < end => {}
+            answer => return answer,
+        }
+        refusals += 1;
+        sleep(BUSY_BACKOFF.jittered(refusals)).await;
+    }
+}
+
 /// Returns whether the error from one address tells the user more than the `earlier` one from
 /// another.
 fn says_more(found: &JoinError, earlier: &JoinError) -> bool {
-    !matches!(earlier, JoinError::NotTrusted(_)) && !matches!(found, JoinError::Unreachable(_))
+    let rank = |error: &JoinError| match error {
+        JoinError::Unreachable(_) => 0,
+        // It can be the issuer, so a stranger at another address proves nothing.
+        JoinError::Closed(_) => 3,
+        JoinError::NotTrusted(_) => 2,
+        _ => 1,
+    };
+    rank(found) > rank(earlier)
 }

@@ -277,3 +277,21 @@ fn an_item_is_not_repeated_when_the_link_returns_to_udp() {
         assert_eq!((sent.unwrap(), received.unwrap()), (vec![Ok(())], 0));
     }));
 }
+
+#[test]
+fn crowd_beyond_the_limit_of_joins_is_served_in_turn() {
+    let users = Users::new();
+    users.runtime.block_on(async {
+        for (reusable, served) in [(true, 32), (false, 1)] {
+            let options = PairingOptions { reusable, ..users.options("issuer") };
+            let issuer = Pairing::issue(&users.runtime, TicketUse::Receive, options).await.unwrap();
+
+            let join = async |n: u32| users.join(&format!("holder {n}"), issuer.ticket()).await;
+            let joined = futures_util::future::join_all((0..32).map(join)).await;
+            assert_eq!(joined.iter().flatten().count(), served);
+            for error in joined.iter().filter_map(|it| it.as_ref().err()) {
+                assert!(matches!(error, PairingError::Used), "{error}");
+            }
+        }
+    });
+}

@@ -84,6 +84,12 @@ pub enum PairingError {
     /// The node cannot start.
     #[error(transparent)]
     Start(#[from] StartError),
+    /// The process at this address has refused each connection for a minute.
+    #[error(
+        "{0} has refused each connection: if it still runs the command that printed this ticket, \
+         it is busy with other machines, so repeat this command later"
+    )]
+    Busy(String),
 }
 
 impl PairingError {
@@ -93,7 +99,8 @@ impl PairingError {
                 let addresses: Vec<_> = ticket.addresses().map(|addr| addr.to_string()).collect();
                 Self::Unreachable { addresses: addresses.join(", "), port: ticket.port() }
             }
-            JoinError::NotTrusted(addr) | JoinError::Closed(addr) => Self::Stranger(addr),
+            JoinError::NotTrusted(addr) => Self::Stranger(addr),
+            JoinError::Closed(addr) => Self::Busy(addr),
             JoinError::Refused(JoinRefusal::Unknown) => Self::UnknownTicket,
             JoinError::Refused(JoinRefusal::Used) => Self::Used,
             JoinError::Refused(JoinRefusal::Expired) => Self::Expired,
