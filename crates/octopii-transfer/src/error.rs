@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transport::{AcceptorTaken, ConnectError, StreamError};
+use rustix::io::Errno;
 
 use crate::released_text::{CHECK_SUPPORT, GIVE_ACCESS, is_refused_by_disk};
 
@@ -290,11 +291,14 @@ pub(crate) fn failed_at_receiver(doing: &str, error: &io::Error) -> String {
     let remedy = match error.kind() {
         Kind::StorageFull => "free some space there",
         Kind::QuotaExceeded => "free some space there, or raise the quota",
-        Kind::FileTooLarge => "split the file, or receive it on another file system",
+        Kind::FileTooLarge => {
+            "raise the limit there (`ulimit -f`), split the file, or use another file system"
+        }
         Kind::PermissionDenied => GIVE_ACCESS,
         Kind::IsADirectory => "move that directory away, or use another name",
         Kind::InvalidFilename | Kind::InvalidInput | Kind::Unsupported => CHECK_SUPPORT,
         Kind::ReadOnlyFilesystem => "receive it on another file system",
+        _ if Errno::from_io_error(error) == Some(Errno::MFILE) => "raise `ulimit -n` there",
         _ => "check the destination there",
     };
     format!("{doing}{object} failed at the receiver: {cause}; {remedy}")

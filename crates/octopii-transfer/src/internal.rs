@@ -4,6 +4,7 @@
 pub use crate::directory::fanout::WORTH_A_CHUNK;
 pub use crate::directory::hash::hash_file;
 pub use crate::directory::path::is_users_reserved_name;
+pub use crate::directory::receiver::stored_files::StoredFiles;
 pub use crate::directory::sender::bundle::Bundle;
 pub use crate::directory::sender::followed_links::{BrokenLink, FollowedLinks, Link};
 pub use crate::directory::sender::view_error::ViewError;
@@ -14,6 +15,7 @@ pub use crate::plan::{BUNDLE, FETCH, RELEASE, SNAPSHOT};
 pub use crate::reconnect::Reconnect;
 pub use crate::released_text::{MIXED, OWN_COPY, RESERVED, is_mixed_warning, is_sender_warning};
 pub use crate::sender::session::retry::Retry;
+pub use crate::warnings::predict_new_owner;
 
 pub mod rules {
     //! Lets `octopii rsync` and releases choose what the receiver of a directory does.

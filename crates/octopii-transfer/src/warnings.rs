@@ -6,10 +6,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii_vfs::{Attributes, EntryKind, Timestamp, VfsDir};
+use octopii_vfs::{Attributes, EntryKind, Status, Timestamp, Vfs, VfsDir, VfsFile};
 use parking_lot::Mutex;
+use rustix::process::{getegid, geteuid};
 
 use crate::protocol::framing::{MAX_MESSAGE, cut};
+use crate::released_text::NEW_OWNER;
 use crate::{EntryError, FailedEntry, FailureReason, display_path};
 
 /// Maximum number of warnings for one transfer.
@@ -20,6 +22,9 @@ const MAX_NAMED: usize = 24;
 
 /// Maximum number of lines of advice for one transfer.
 pub(crate) const MAX_ADVICE: usize = 3;
+
+/// The numeric ids of a user and a group.
+pub(crate) type Owner = (u32, u32);
 
 /// Warnings of one transfer. Entries with the same cause share one warning.
 #[derive(Debug, Default)]
@@ -84,6 +89,25 @@ impl Warnings {
                 "{path} had the mode {old:03o}, and gets the wider mode {mode:03o} of its source: \
                  if the file must stay private, change the mode of the source file"
             ));
+        }
+    }
+
+    /// Logs that the `new` file, which replaces the one at `path`, has another owner or group.
+    /// Without that file, as in a dry run, its directory decides. Blocks.
+    pub(crate) fn advise_of_owner(&self, vfs: &dyn Vfs, path: &Path, new: Option<&dyn VfsFile>) {
+        let describe = || {
+            let name = Path::new(path.file_name()?);
+            let dir = vfs.open_dir(path.parent()?).ok()?;
+            let old = dir.status(name).ok().filter(|old| old.attributes.kind == EntryKind::File)?;
+            let new = match new {
+                Some(file) => file.inode().ok()?.status().ok()?.owner?,
+                None => expected_owner(&dir.status(Path::new("")).ok()?),
+            };
+            // The sender gets the advice too, and need not learn the directory.
+            Some(format!("{}: {}", display_path(name), describe_new_owner(old.owner?, new)?))
+        };
+        if let Some(text) = describe() {
+            self.advise(text);
         }
     }
 
@@ -172,6 +196,28 @@ impl Warnings {
         let shared = std::mem::take(&mut *self.causes.lock());
         named.into_iter().chain(shared).map(warning).collect()
     }
+}
+
+/// Warns if a new file in place of the one at `path` would have another owner or group. Blocks.
+pub fn predict_new_owner(vfs: &dyn Vfs, path: &Path) {
+    Warnings::default().advise_of_owner(vfs, path, None);
+}
+
+/// Returns the owner that a new file normally gets in the directory with this status.
+pub(crate) fn expected_owner(dir: &Status) -> Owner {
+    const SET_GROUP_ID: u32 = 0o2000;
+    let passes_group_on = cfg!(target_os = "macos") || dir.attributes.mode & SET_GROUP_ID != 0;
+    let group = match dir.owner {
+        Some((_, group)) if passes_group_on => group,
+        _ => getegid().as_raw(),
+    };
+    (geteuid().as_raw(), group)
+}
+
+/// Returns the warning for a file that a file of another owner or group replaces.
+pub(crate) fn describe_new_owner(old: Owner, new: Owner) -> Option<String> {
+    let [from, to] = [old, new].map(|(user, group)| format!("{user}:{group}"));
+    (old != new).then(|| format!("{NEW_OWNER} from {from} to {to}; chown restores them"))
 }
 
 /// Returns whether the error means that the file system, or this user, cannot store an attribute.

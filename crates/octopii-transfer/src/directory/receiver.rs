@@ -27,5 +27,6 @@ pub(crate) mod read_only_dir;
 pub(crate) mod requested;
 pub(crate) mod rules;
 pub(crate) mod session;
+pub(crate) mod stored_files;
 pub(crate) mod target_dir;
 pub(crate) mod unlisted;

@@ -27,6 +27,7 @@ use crate::receiver::write::metadata::FileMetadata;
 use crate::receiver::write::older_version::OlderVersion;
 use crate::receiver::write::storage::{AnnouncedContent, StorageResources};
 use crate::warnings::Warnings;
+use crate::warnings::predict_new_owner;
 use crate::{
     Destination, Digest, Existing, FailureCode, Offer, ReceivePolicy, Refusal, TransferError,
     decode_name,
@@ -226,6 +227,10 @@ impl AdmittedOffer {
         if let Destination::File { dir, name, existing } = &decision.destination {
             let name = PathBuf::from(decode_name(name));
             self.claim_name(dir, &name, *existing)?;
+            let is_replaced = *existing == Existing::Replace && decision.archived.is_none();
+            if is_replaced && self.policy.is_dry_run() {
+                predict_new_owner(&*self.resources.vfs, &dir.join(&name));
+            }
             older = self.older_version(&dir.join(name), *existing);
         }
 

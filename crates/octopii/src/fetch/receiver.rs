@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use octopii_transfer::internal::{StoredFiles, predict_new_owner};
 use octopii_transfer::{
     Destination, Digest, EntryOutcome, Existing, FailureCode, Location, Offer, Pipe, ReceivePolicy,
     ReceivedChunk, ReceivedTree, Refusal, Transfer, TransferError, TransferId, TransferPlan,
@@ -61,6 +62,8 @@ pub(super) struct FetchDestination {
     pub(super) name: OsString,
     /// Replaces the path.
     pub(super) pipe: Option<Pipe>,
+    /// Present in a watch that keeps the user's edits.
+    pub(super) stored_files: Option<Arc<StoredFiles>>,
 }
 
 /// Changes by all attempts to fetch a directory.
@@ -141,6 +144,10 @@ impl ExpectedFetchGuard {
             }
             Existing::Refuse if !is_equal => {
                 Err(Refusal::new(FailureCode::Exists, "the name exists"))
+            }
+            Existing::Replace if !is_equal && !plan.archive() => {
+                predict_new_owner(&*self.receiver.vfs, &file);
+                Ok((path, is_equal))
             }
             _ => Ok((path, is_equal)),
         }
@@ -402,7 +409,8 @@ impl TreePolicy for FetchReceiver {
     fn terms(&self, offer: &TreeOffer) -> TreeTerms {
         let mut terms = TreeTerms::default();
         match self.find(offer.id, &offer.peer).as_deref() {
-            Some(ExpectedFetch { plan, history, .. }) => {
+            Some(ExpectedFetch { to, plan, history, .. }) => {
+                terms.stored_files.clone_from(&to.stored_files);
                 terms.exclude = plan.exclude().clone();
                 terms.refuses_empty_source = !plan.force();
                 terms.link_dest.clone_from(plan.link_dest());
@@ -481,7 +489,12 @@ mod tests {
     #[test]
     fn content_goes_into_a_directory_or_gets_the_last_name() {
         let split = |path: &str, is_directory: bool| {
-            let to = FetchDestination { path: path.into(), name: "own".into(), pipe: None };
+            let to = FetchDestination {
+                path: path.into(),
+                name: "own".into(),
+                pipe: None,
+                stored_files: None,
+            };
             let (dir, name) = to.split(&TransferPlan::fetch(), |_| is_directory);
             format!("{} {}", dir.display(), name.display())
         };

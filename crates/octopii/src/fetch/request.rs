@@ -68,7 +68,12 @@ impl Fetch {
             Requested::Path(path) => last_name(path),
             Requested::Digest(digest) => Digest(*digest).to_string(),
         };
-        let to = FetchDestination { path: destination, name: decode_name(&name), pipe: None };
+        let to = FetchDestination {
+            path: destination,
+            name: decode_name(&name),
+            pipe: None,
+            stored_files: None,
+        };
         Self { node, peers, content, to, plan: TransferPlan::fetch(), dials_once: false }
     }
 

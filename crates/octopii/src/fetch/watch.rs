@@ -4,10 +4,11 @@
 //! a new call reports all directories as changed.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use futures_util::FutureExt;
 use octopii_rpc::{Code, Responses, Status};
-use octopii_transfer::internal::Retry;
+use octopii_transfer::internal::{Retry, StoredFiles};
 use octopii_transfer::{Existing, TransferError, TreeReport};
 use octopii_transport::{Address, Backoff};
 use octopii_vfs::ChangedDirs;
@@ -77,6 +78,9 @@ impl Fetch {
         let request = WatchRequest { path, exclude: self.plan.exclude().as_text().to_owned() };
         // The watch retries on its own, and reports each interruption.
         self.plan.set_retries(0);
+        if matches!(self.plan.existing(), Existing::Skip | Existing::Refuse) {
+            self.to.stored_files = Some(Arc::new(StoredFiles::new(self.plan.existing())));
+        }
         let executor = self.executor().clone();
         let pull = PullSync {
             fetch: self,
@@ -125,8 +129,9 @@ impl SyncDirection for PullSync {
         let error = match self.fetch(due).await {
             Ok(fetched) => {
                 self.has_copy = true;
-                // These policies would refuse the copy that this watch has made.
-                if matches!(self.fetch.plan.existing(), Existing::Skip | Existing::Refuse) {
+                // The user's policy would refuse the whole copy that this watch has made. It now
+                // applies to each file.
+                if self.fetch.to.stored_files.is_some() {
                     self.fetch.plan.set_existing(Existing::KeepBoth);
                 }
                 // Reports so far can be older than a change. The next one is as new as a report can

@@ -157,12 +157,13 @@ async fn admit(
             .map_err(busy)?
             .ok();
     }
-    let root = open_root(&shared, &grant.to, claim, grant.terms.root.clone(), patience)
+    let mut root = open_root(&shared, &grant.to, claim, grant.terms.root.clone(), patience)
         .await
         .map_err(|e| {
-            tracing::debug!(%id, "cannot receive a directory: {e}");
-            e.to_peer()
-        })?;
+        tracing::debug!(%id, "cannot receive a directory: {e}");
+        e.to_peer()
+    })?;
+    root.stored_files.clone_from(&grant.terms.stored_files);
 
     let policy = (!dry_run || grant.terms.reports_dry_run).then_some(policy);
     let service = Arc::clone(&shared);

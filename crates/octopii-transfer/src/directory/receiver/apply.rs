@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, EntryKind, OpenMode, Vfs};
 
+use self::commit::publish;
 use self::open_dir::{DirState, OpenDir};
 use self::page::{ContentlessEntry, ContentlessSource, DeferredWork, PageResult, ReplacedDir};
 use self::requests::FileRequester;
@@ -310,7 +311,7 @@ impl DecisionApplier {
         }
         let EntryPlace { root, listed, .. } = place;
         let linked = self.stage_link(place, original).and_then(|hidden| {
-            let renamed = root.base.rename(&hidden, &listed.path, true);
+            let renamed = publish(&root.base, root.stored_files.as_deref(), &hidden, &listed.path);
             // A rename keeps both names if they belong to one file.
             root.staging.discard(&hidden);
             renamed

@@ -21,9 +21,10 @@ use super::manifest::{IncomingEntry, ListedKind, ManifestItem, ManifestOrder, Ma
 use super::policy::TreeTerms;
 use super::requested::RequestedFiles;
 use super::rules::bundle::BundleRules;
+use super::rules::losses::LossReporter;
 use super::rules::mirror::{AllowedLinks, MirrorRules};
 use super::rules::snapshots::LinkDestSnapshots;
-use super::rules::{EntryPlace, ReceiveRules, RuleSet, RuleSettings, edits, release};
+use super::rules::{Action, EntryPlace, ReceiveRules, RuleSet, RuleSettings, edits, release};
 use super::target_dir::TargetDir;
 use super::unlisted::UnlistedPaths;
 use crate::directory::overlap::SourceOverlap;
@@ -60,6 +61,8 @@ pub(crate) struct ManifestChecker {
     pub(super) open: Arc<OpenMessage>,
     pub(super) terms: TreeTerms,
     pub(super) archive: Arc<ArchiveRules>,
+    /// `None` for releases and for `octopii rsync`, which have their own output.
+    losses: Option<LossReporter>,
     /// Patterns of the sender.
     pub(super) protected: Exclude,
     /// Activity of the transfer.
@@ -87,6 +90,7 @@ impl ManifestChecker {
                 Arc::clone(&link_targets),
                 snapshots,
                 grant.allowed_links(),
+                root.stored_files.clone(),
             )
         };
         let rules: Arc<dyn ReceiveRules> = match &grant.terms.rules {
@@ -107,7 +111,9 @@ impl ManifestChecker {
                 .enter_unlisted_root(root)
                 .map_err(|e| TransferError::store("listing", &root.base_path, e))?;
         }
+        let is_copy = matches!(grant.terms.rules, RuleSet::Mirror | RuleSet::Bundle(_));
         Ok(Self {
+            losses: is_copy.then(|| LossReporter::new(open.dry_run)),
             manifest: ManifestReader::new(conventions.order, &root.path),
             rules,
             applier,
@@ -252,11 +258,23 @@ impl ManifestChecker {
             self.applier.note_alias(listed);
         }
         let mut decision = decision?;
-        if let Some(keep) = edits::protect(self.applier.to.existing, &place, &decision.action())? {
-            decision = Box::new(keep);
+        if let Some(mut keep) =
+            edits::protect(self.applier.to.existing, &place, &decision.action())?
+        {
+            return self.applier.carry_out(&place, &mut keep, page);
         }
+
         let verdict = self.applier.carry_out(&place, &mut *decision, page);
         decision.confirm();
+        // The rules of `octopii rsync` prepare an action each time they are asked for it.
+        if let (Ok(_), Some(losses)) = (&verdict, &mut self.losses) {
+            match decision.action() {
+                Action::Keep { correction } => {
+                    edits::record_unchanged(&place, correction.is_some())
+                }
+                action => losses.note(&place, &action),
+            }
+        }
         if verdict.is_ok() && decision.is_correction() {
             page.corrected.push((listed.number, root.within(&listed.path).to_owned()));
         }

@@ -14,6 +14,7 @@ use octopii_vfs::Attributes;
 use super::destination::{TreeDestination, TreeLimits};
 use super::hidden_files::kind::RootKind;
 use super::rules::RuleSet;
+use super::stored_files::StoredFiles;
 use crate::{
     Digest, EntryOutcome, Exclude, Existing, Refusal, TransferError, TransferId, TreeReport,
 };
@@ -96,6 +97,9 @@ pub struct TreeTerms {
     /// The cache of a sender in this process. What that sender has hashed is not hashed again.
     #[doc(hidden)]
     pub hash_cache: HashCache,
+    /// What earlier transfers have stored. This one adds to it, and keeps all other files.
+    #[doc(hidden)]
+    pub stored_files: Option<Arc<StoredFiles>>,
 }
 
 // The released type has both traits.

@@ -6,6 +6,7 @@
 
 pub(super) mod bundle;
 pub(super) mod edits;
+pub(super) mod losses;
 pub(super) mod mirror;
 pub(super) mod release;
 pub(super) mod snapshots;

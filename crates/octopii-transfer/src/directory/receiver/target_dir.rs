@@ -21,6 +21,7 @@ use super::hidden_files::owner_store::OwnerRecordStore;
 use super::hidden_files::probe::FileSystemProbe;
 use super::hidden_files::staging::StagingArea;
 use super::read_only_dir::ReadOnlyDir;
+use super::stored_files::StoredFiles;
 use crate::TransferError;
 use crate::warnings::{Warnings, is_refusal};
 
@@ -38,6 +39,8 @@ pub(crate) struct TargetDir {
     pub(crate) staging: Arc<StagingArea>,
     pub(crate) probe: FileSystemProbe,
     pub(crate) warnings: Arc<Warnings>,
+    /// See [`TreeTerms::stored_files`](crate::TreeTerms::stored_files).
+    pub(crate) stored_files: Option<Arc<StoredFiles>>,
     /// Shared with the policy for large files.
     pub(crate) syncs_each: Arc<AtomicBool>,
     record: OwnerRecordStore,

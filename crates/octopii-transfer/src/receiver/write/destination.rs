@@ -243,6 +243,10 @@ impl OpenDestination {
                 let path = temporary.dir().join(&name);
                 if existing == Existing::Replace {
                     metadata.advise(temporary.vfs(), &path);
+                    if metadata.archived.is_none() {
+                        let new = Some(&**temporary.file());
+                        metadata.warnings.advise_of_owner(temporary.vfs(), &path, new);
+                    }
                     if self.is_stream {
                         metadata.inherit_mode(temporary.vfs(), &**temporary.file(), &path)?;
                     }

@@ -224,10 +224,11 @@ impl DecisionApplier {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
             Err(e) => return Err(failed("creating the directory")(e)),
         }
-        let found = base.attributes(path).map_err(failed("reading its metadata"))?;
-        if found.kind == EntryKind::Directory {
-            return Ok(Some(found));
+        let found = base.status(path).map_err(failed("reading its metadata"))?;
+        if found.attributes.kind == EntryKind::Directory {
+            return Ok(Some(found.attributes));
         }
+        place.found.get_or_init(|| Some(found));
         // In a new directory, the file system has taken two names of the source for one.
         if place.is_new {
             return Err(EntryFailure::new(

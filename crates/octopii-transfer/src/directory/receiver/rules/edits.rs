@@ -12,13 +12,15 @@ use crate::{Existing, FailureReason, display_path};
 /// Returns the action that keeps an existing entry, if `action` would replace the entry against the
 /// policy.
 ///
-/// Nothing records what an earlier transfer has stored. An entry therefore also counts as edited
-/// if its source has changed.
+/// Only a watch records what its earlier transfers have stored. Otherwise, an entry also counts as
+/// edited if its source has changed.
 pub(crate) fn protect(
     existing: Existing,
     place: &EntryPlace<'_>,
     action: &Action,
 ) -> Result<Option<Action>, EntryFailure> {
+    let stored_files = place.root.stored_files.as_deref();
+    let existing = stored_files.map_or(existing, |stored| stored.policy);
     if existing == Existing::Replace || place.listed.is_root() {
         return Ok(None);
     }
@@ -27,6 +29,9 @@ pub(crate) fn protect(
     }
     let Some(found) = place.found()? else { return Ok(None) };
     if place.listed.is_directory() && found.attributes.kind == EntryKind::Directory {
+        return Ok(None);
+    }
+    if stored_files.is_some_and(|stored| !stored.is_edited(&place.listed.path, &found.attributes)) {
         return Ok(None);
     }
 
@@ -50,6 +55,20 @@ pub(crate) fn protect(
             Ok(None)
         }
         Existing::KeepBoth | Existing::Replace => Ok(None),
+    }
+}
+
+/// Records that the existing entry equals its source, so that a watch may update it later.
+pub(crate) fn record_unchanged(place: &EntryPlace<'_>, is_corrected: bool) {
+    let Some(stored_files) = &place.root.stored_files else { return };
+    let path = &place.listed.path;
+    let found = match place.found() {
+        Ok(Some(found)) if !is_corrected => Ok(found.attributes),
+        _ => place.base().attributes(path),
+    };
+    // Without a record, the entry counts as edited.
+    if let Ok(found) = found {
+        stored_files.insert(path, &found);
     }
 }
 

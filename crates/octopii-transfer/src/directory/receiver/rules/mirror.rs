@@ -7,6 +7,7 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, EntryKind, ExtendedAttributes, SpecialFile, Status};
@@ -21,6 +22,7 @@ use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::hard_link::HardLinkTargets;
 use crate::directory::receiver::manifest::{IncomingEntry, ListedKind};
 use crate::directory::receiver::metadata::{ListedMetadata, Metadata};
+use crate::directory::receiver::stored_files::StoredFiles;
 use crate::receiver::write::layout::StagedFileLayout;
 
 #[derive(Debug)]
@@ -33,6 +35,7 @@ pub(crate) struct MirrorRules {
     /// Returns the mode of a file, from that which the policy allows.
     pub(super) file_mode: fn(u32) -> u32,
     pub(super) conventions: RuleSettings,
+    stored_files: Option<Arc<StoredFiles>>,
 }
 
 /// The symbolic links that a sender can create.
@@ -97,6 +100,21 @@ impl ReceiveRules for MirrorRules {
     fn first_snapshot(&self) -> Option<DirHandle> {
         self.snapshots.first.clone()
     }
+
+    fn protects(&self, _: &DirHandle, path: &Path, found: &Status, _is_inner: bool) -> bool {
+        self.stored_files.as_ref().is_some_and(|stored| stored.is_edited(path, &found.attributes))
+    }
+
+    fn remove(
+        &self,
+        path: &Path,
+        _: &Status,
+        remove: &dyn Fn() -> io::Result<()>,
+    ) -> io::Result<bool> {
+        remove()?;
+        self.stored_files.iter().for_each(|stored| stored.remove(path));
+        Ok(true)
+    }
 }
 
 impl MirrorRules {
@@ -105,6 +123,7 @@ impl MirrorRules {
         link_targets: Arc<HardLinkTargets>,
         snapshots: LinkDestSnapshots,
         links: AllowedLinks,
+        stored_files: Option<Arc<StoredFiles>>,
     ) -> Self {
         Self {
             open,
@@ -113,6 +132,7 @@ impl MirrorRules {
             links,
             file_mode: |mode| mode,
             conventions: RuleSettings::default(),
+            stored_files,
         }
     }
 

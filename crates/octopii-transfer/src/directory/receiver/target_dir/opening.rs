@@ -305,6 +305,7 @@ impl TargetDirOpener<'_> {
             probe: FileSystemProbe::new(base, &staging, claim.dry_run),
             staging,
             warnings: Arc::default(),
+            stored_files: None,
             syncs_each: Arc::default(),
             record,
             is_never_updated: claim.is_fresh,
