@@ -27,7 +27,7 @@ use std::process::ExitCode;
 
 use futures_util::future::LocalBoxFuture;
 use octopii::OctopiiRuntime;
-use octopii_ssh::internal::enforce_signals;
+use octopii_ssh::internal::{answer_if_askpass, enforce_signals, survive_file_size_limit};
 
 use crate::args::{Args, Command, GetArgs, SendArgs, with_suggestion};
 use crate::command::{
@@ -72,6 +72,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     #[cfg(target_os = "linux")]
     if let Some(code) = kv::guard::run_if_requested() {
+        return code;
+    }
+    if let Some(code) = answer_if_askpass() {
         return code;
     }
     let words = octopii_rsync::internal::words();
@@ -156,6 +159,7 @@ fn run(output: Output, command: Command) -> Result<(), Failure> {
     cx.settings.endpoint.listens_for_bulk = command.listens_for_bulk();
     let asks_local_nodes = command.asks_local_nodes();
     let outcome = runtime.block_on(async {
+        survive_file_size_limit()?;
         let outcome = dispatch(&mut cx, command).await;
         cx.close().await;
         outcome

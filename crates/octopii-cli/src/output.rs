@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 
 use crate::exit::Failure;
 pub(crate) use crate::output::command_line::CommandLine;
-use crate::output::log::{STDERR, STDOUT};
+use crate::output::log::{SHORT_WAIT, STDERR, STDOUT};
 
 /// Prints results on standard output. Errors and progress go to standard error.
 #[derive(Debug, Clone, Copy)]
@@ -259,13 +259,15 @@ pub(crate) fn user_screen() -> UserScreen {
 
 /// Writes to standard output. An error waits in [`write_error`].
 pub(crate) fn write(bytes: &[u8]) {
-    if *IS_ONE_STREAM { screen::above_bars(|| write_now(bytes)) } else { write_now(bytes) }
+    screen::outside_questions(bytes, |bytes| {
+        if *IS_ONE_STREAM { screen::above_bars(|| write_now(bytes)) } else { write_now(bytes) }
+    });
 }
 
 fn write_now(bytes: &[u8]) {
     // Both streams can be the same terminal, where a progress bar must be gone before the result
     // appears.
-    STDERR.drain(Duration::from_millis(200));
+    STDERR.drain(SHORT_WAIT);
     if let Err(e) = RawStdout.write_all(bytes) {
         CLOSED.store(true, Ordering::Relaxed);
         // A reader that has seen enough, as in `octopii … | head`, is no error.

@@ -5,7 +5,7 @@ use std::fmt;
 use octopii::transfer::display_text;
 use serde::{Deserialize, Serialize};
 
-use super::released_text::needs_answer;
+use super::released_text::is_refused_login;
 use super::signals::{ListenError, Stopped};
 
 /// A failure, with one line of text for the user.
@@ -53,7 +53,7 @@ impl Error {
     /// succeed.
     pub fn is_silence(&self) -> bool {
         matches!(self.kind, ErrorKind::Unreachable | ErrorKind::TimedOut)
-            && !needs_answer(&self.message)
+            && !is_refused_login(&self.message)
     }
 
     /// Returns the cause.

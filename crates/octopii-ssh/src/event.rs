@@ -20,12 +20,16 @@ pub enum Event<'a> {
     Asking,
     /// That login has succeeded or failed.
     Asked,
+    /// A question is on the terminal, until [`QuestionClosed`](Self::QuestionClosed) follows.
+    QuestionOpened,
+    /// That question has been answered or withdrawn.
+    QuestionClosed,
     /// ssh has printed this line during a slow login. It may ask the user to do something.
     Prompt(&'a str),
     /// The host has not answered for ten seconds, and the login goes on waiting.
     Silent { login: &'a str },
     /// The host has no suitable Octopii, so the upload of `binary` begins. It takes `size` bytes,
-    /// which are fewer if it is compressed.
+    /// which are fewer without its symbols, or if it is compressed.
     Uploading { login: &'a str, binary: FileDigest, size: u64 },
     /// ssh has taken this number of bytes of the upload.
     UploadProgress { login: &'a str, sent: u64, size: u64 },
@@ -79,5 +83,21 @@ impl<'a> PromptGuard<'a> {
 impl Drop for PromptGuard<'_> {
     fn drop(&mut self) {
         (self.0)(Event::Asked);
+    }
+}
+
+/// Reports [`Event::QuestionOpened`], and [`Event::QuestionClosed`] when it is dropped.
+pub(crate) struct QuestionGuard(EventCallback);
+
+impl QuestionGuard {
+    pub(crate) fn begin(events: &EventCallback) -> Self {
+        events(Event::QuestionOpened);
+        Self(Arc::clone(events))
+    }
+}
+
+impl Drop for QuestionGuard {
+    fn drop(&mut self) {
+        (self.0)(Event::QuestionClosed);
     }
 }

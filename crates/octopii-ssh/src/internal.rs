@@ -7,6 +7,7 @@ pub use crate::login::SessionPlan;
 pub use crate::login::bootstrap::{LOGIN_HOME, LaunchMethod};
 pub use crate::login::completion::complete_path;
 pub use crate::login::silence::LoginTimeout;
+pub use crate::machine::askpass::helper::answer_if_askpass;
 pub use crate::machine::login::{
     LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, Question,
     SshHostConfig,
@@ -14,8 +15,9 @@ pub use crate::machine::login::{
 pub use crate::machine::real::this_machine;
 pub use crate::machine::ssh::TICKET_VARIABLE;
 pub use crate::machine::{Machine, Superseded};
-pub use crate::node::{TemporaryNode, private_dir};
+pub use crate::node::TemporaryNode;
 pub use crate::paths::address::HostPath;
+pub use crate::private_dir::private_dir;
 pub use crate::protocol::channel::{BoxedReader, BoxedWriter};
 pub use crate::protocol::message::{
     CopiedLinks, LONGEST_OUTAGE, REMOTE_OUTPUT, ReceivePermissions, SILENCE, Task, WARNING,
@@ -25,8 +27,9 @@ pub use crate::protocol::streams::{read_value, write_value};
 pub use crate::protocol::transport::{Transport, parse_data_port};
 pub use crate::session::remote_host::RemoteHost;
 pub use crate::session::{STOPPED_AT_START, Session, start_alone};
+pub use crate::signals::inherited::command_with_inherited_signals;
 pub use crate::signals::watchdog::{BlockingOutput, MustFinish, enforce_signals};
-pub use crate::signals::{ListenError, StopSignal, Stopped, listen};
+pub use crate::signals::{ListenError, StopSignal, Stopped, listen, survive_file_size_limit};
 pub use crate::upload::binary::{FileDigest, measure};
 
 pub mod paths {

@@ -28,6 +28,7 @@ mod login;
 mod machine;
 mod node;
 mod paths;
+mod private_dir;
 mod protocol;
 mod released_text;
 mod remote;

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
 use octopii::internal::time_on_slow_link;
 use octopii::network::Executor;
 use tokio::io::BufReader;
@@ -25,16 +24,17 @@ use tokio::time::{Instant, sleep, timeout};
 use self::backoff::LoginBackoff;
 use self::bootstrap::{LaunchMethod, ScriptStep, ScriptStreams};
 use self::installer::{InstallError, Installer};
-use self::queue::LoginQueues;
+use self::queue::{LoginQueues, QueuedLogin};
 use self::silence::{
-    LoginTimeout, NAME_SILENT_HOST, StepLimit, UNSEEN_QUESTION, is_user_timeout, sleep_awake,
+    LOGIN_TIMEOUT, LoginTimeout, NAME_SILENT_HOST, UNSEEN_QUESTION, is_user_timeout,
     until_unattended,
 };
 use super::error::{Error, ErrorKind};
 use super::event::{Event, EventCallback, PromptGuard};
 use super::machine::Machine;
 use super::machine::login::{
-    LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, SshHostConfig,
+    DropEvidence, LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams,
+    QuestionRoute, SshHostConfig,
 };
 use super::machine::questions::has_terminal;
 use super::machine::ssh::is_openssh;
@@ -46,15 +46,19 @@ use super::protocol::transport::Transport;
 use super::released_text::is_missing_path;
 use super::upload::binary::own_digest;
 
-/// Time limit for a login with its questions.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// Time limit for each other answer of a host.
+/// Time limit for each answer of a host after its login.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Each upload starts from the beginning, so a host that always cuts it off must not get them for
 /// ever, not even from a watch.
 const MAX_UPLOAD_RETRIES: u32 = 5;
+
+/// Maximum number of repetitions of a login that sshd has dropped. Each has fewer others beside it.
+const MAX_DROPS: u32 = 8;
+
+/// The same if the server may instead have refused the user. It shuts a client out after four
+/// failed logins.
+const MAX_SUSPECTED_DROPS: u32 = 2;
 
 /// Time after which a terminal shows the messages of a login. They may ask the user to do
 /// something.
@@ -115,8 +119,9 @@ pub(super) struct LoginManager {
     events: EventCallback,
     executor: Executor,
     queues: LoginQueues,
-    /// Held by the login that may ask questions. `None` if logins cannot disturb each other.
-    terminal: Option<Mutex<()>>,
+    questions: QuestionRoute,
+    /// Held by a login that is repeated because too many had questions at once.
+    repeated_question: Mutex<()>,
     installer: Installer,
     /// Number of requests so far.
     requests: AtomicU64,
@@ -177,16 +182,16 @@ impl LoginManager {
             is_watch: hosts.is_watch,
             events: EventCallback::clone(&events),
             executor: executor.clone(),
-            queues: LoginQueues::default(),
-            terminal: takes_turns.then(Mutex::default),
+            queues: LoginQueues::new(takes_turns),
+            questions: if takes_turns { QuestionRoute::InTurn } else { QuestionRoute::Direct },
+            repeated_question: Mutex::default(),
             requests: AtomicU64::new(0),
             installer: Installer::new(hosts.may_upload, hosts.timeout, events, executor),
         }
     }
 
     /// Starts the remote side on `host` with `request`, and opens the `tunnel`. Needs one ssh
-    /// connection, or two if one of several hosts asks a question. Version 0.1.1 can need a further
-    /// one.
+    /// connection. Version 0.1.1 can need a further one.
     pub(super) async fn start(
         &self,
         host: &HostPath,
@@ -244,9 +249,9 @@ impl LoginManager {
     async fn reach_once(&self, host: &HostPath) -> Result<IdleLogin, FailedStart> {
         let login = host.login();
         let (command, settings) = tokio::join!(self.command(), self.settings(&login));
-        let logging_in = self.queues.run(&settings, self.log_in(&login, command, &settings));
-        let (process, mut streams, step) = logging_in.await.map_err(FailedStart::Other)?;
-        process.clear_messages();
+        let logging_in = self.log_in(&login, command, &settings);
+        let (mut process, mut streams, step) = logging_in.await.map_err(FailedStart::Other)?;
+        process.note_logged_in();
 
         if let Err(failure) = self.installer.run(&login, &mut streams, step).await {
             drop(streams);
@@ -270,10 +275,9 @@ impl LoginManager {
         let number = Some(self.requests.fetch_add(1, Relaxed));
         let request = Request { proxied: !settings.is_direct, login: number, ..request };
         let asked_at = Instant::now();
-        let has_terminal = false;
         let answer = tokio::select! {
             answer = self.exchange(&mut channel, request, first_frames) => answer,
-            never = self.name_if_silent(&login, &*process, has_terminal) => match never {},
+            never = self.name_if_silent(&login, &*process) => match never {},
         };
         let answer_time = asked_at.elapsed();
         let error = match answer {
@@ -380,22 +384,20 @@ impl LoginManager {
         command: &str,
         settings: &SshHostConfig,
     ) -> Result<(Box<dyn LoginProcess>, ScriptStreams, ScriptStep), Error> {
-        // Several hosts log in at once, without questions. Those that need an answer then take
-        // turns.
         let line = &[command.to_owned()];
-        let FailedLogin { failure, exit } =
-            match self.attempt(login, line, self.terminal.is_none(), settings).await {
-                Ok(started) => return Ok(started),
-                Err(failed) => failed,
-            };
+        let FailedLogin { failure, exit } = match self.attempt_in_crowd(login, line, settings).await
+        {
+            Ok(started) => return Ok(started),
+            Err(failed) => failed,
+        };
 
-        let second = match (exit, &self.terminal) {
-            (Some(exit), Some(terminal)) if exit.needs_answer() => {
-                let _turn = terminal.lock().await;
-                self.attempt(login, line, true, settings).await
+        let second = match exit {
+            Some(exit) if exit.has_missed_turn => {
+                let _alone = self.repeated_question.lock().await;
+                self.attempt_in_crowd(login, line, settings).await
             }
-            (Some(exit), _) if !is_openssh(&self.options.line) && exit.may_lack_shell() => {
-                self.attempt(login, &bootstrap::as_words(command), true, settings).await
+            Some(exit) if !is_openssh(&self.options.line) && exit.may_lack_shell() => {
+                self.attempt_in_crowd(login, &bootstrap::as_words(command), settings).await
             }
             _ => return Err(failure),
         };
@@ -405,15 +407,50 @@ impl LoginManager {
         })
     }
 
+    /// Waits for a place at the server, and logs in. Repeats that if the server drops the login
+    /// because of the other ones.
+    async fn attempt_in_crowd(
+        &self,
+        login: &str,
+        words: &[String],
+        settings: &SshHostConfig,
+    ) -> Result<(Box<dyn LoginProcess>, ScriptStreams, ScriptStep), FailedLogin> {
+        let mut backoff = LoginBackoff::default();
+        let mut drops = 0;
+        loop {
+            let mut queued = self.queues.enter(settings).await;
+            let failed = match self.attempt(login, words, settings, &mut queued).await {
+                Ok(started) => {
+                    queued.record_success(started.0.has_asked());
+                    return Ok(started);
+                }
+                Err(failed) => failed,
+            };
+
+            let max_drops = match failed.exit.as_ref().map(|exit| exit.drop_evidence) {
+                Some(DropEvidence::Stated) => MAX_DROPS,
+                Some(DropEvidence::NoOtherCause) => MAX_SUSPECTED_DROPS,
+                Some(DropEvidence::None) | None => 0,
+            };
+            if drops >= max_drops || !queued.record_drop() {
+                return Err(failed);
+            }
+            drops += 1;
+            sleep(backoff.after(Duration::ZERO)).await;
+        }
+    }
+
     async fn attempt(
         &self,
         login: &str,
         words: &[String],
-        may_ask: bool,
         settings: &SshHostConfig,
+        queued: &mut QueuedLogin,
     ) -> Result<(Box<dyn LoginProcess>, ScriptStreams, ScriptStep), FailedLogin> {
-        let _prompt = may_ask.then(|| PromptGuard::begin(&self.events));
-        let command = LoginCommand { login, words, may_ask, settings, events: &self.events };
+        let questions = self.questions;
+        let _prompt =
+            (questions == QuestionRoute::Direct).then(|| PromptGuard::begin(&self.events));
+        let command = LoginCommand { login, words, questions, settings, events: &self.events };
         let started = self.program.start(command);
         let LoginStreams { stdin, stdout, process } = started.map_err(|e| FailedLogin {
             failure: Error::failed(format!("cannot run ssh: {e}")),
@@ -424,7 +461,8 @@ impl LoginManager {
         let first = tokio::select! {
             first = streams.next() => first,
             error = self.until_overdue(&*process, settings) => Err(error),
-            never = self.name_if_silent(login, &*process, may_ask) => match never {},
+            never = queued.keep_place(&*process) => match never {},
+            never = self.name_if_silent(login, &*process) => match never {},
             never = show_messages_if_slow(&*process) => match never {},
         };
         process.show_messages(false);
@@ -446,35 +484,21 @@ impl LoginManager {
         process: &dyn LoginProcess,
         settings: &SshHostConfig,
     ) -> io::Error {
-        let limit = self.timeout.limit(LOGIN_TIMEOUT);
-        let LoginTimeout::AtMost(_) = self.timeout else {
-            sleep_awake(limit.time).await;
-            return limit.error();
-        };
-
-        // The user's own time for the connection comes first.
-        let silence = limit.plus(settings.connect_timeout.unwrap_or_default());
-        let total = StepLimit::fixed(silence.time.max(LOGIN_TIMEOUT));
-        tokio::select! {
-            biased;
-            () = until_unattended(process, silence.time, UNSEEN_QUESTION) => silence.error(),
-            () = sleep_awake(total.time) => total.error(),
+        let mut limit = self.timeout.limit(LOGIN_TIMEOUT);
+        let mut allowance = Duration::ZERO;
+        if let LoginTimeout::AtMost(_) = self.timeout {
+            // The user's own time for the connection comes first.
+            limit = limit.plus(settings.connect_timeout.unwrap_or_default());
+            allowance = UNSEEN_QUESTION;
         }
+        until_unattended(process, limit.time, allowance).await;
+        limit.error()
     }
 
-    /// Tells the user which host a slow login waits for. Unless the login `has_terminal`, another
-    /// one can have an open question there, which comes first.
-    async fn name_if_silent(
-        &self,
-        login: &str,
-        process: &dyn LoginProcess,
-        has_terminal: bool,
-    ) -> Infallible {
+    /// Tells the user which host a slow login waits for.
+    async fn name_if_silent(&self, login: &str, process: &dyn LoginProcess) -> Infallible {
         until_unattended(process, NAME_SILENT_HOST, Duration::ZERO).await;
-        let terminal = if has_terminal { None } else { self.terminal.as_ref() };
-        let turn = OptionFuture::from(terminal.map(Mutex::lock)).await;
         (self.events)(Event::Silent { login });
-        drop(turn);
         std::future::pending().await
     }
 

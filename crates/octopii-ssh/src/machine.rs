@@ -1,5 +1,6 @@
 //! What the command and its remote sides take from the machine that they run on, apart from files.
 
+pub(crate) mod askpass;
 pub(crate) mod login;
 mod process_names;
 pub(crate) mod questions;

@@ -6,12 +6,35 @@ pub(crate) fn is_missing_path(message: &str) -> bool {
     message.ends_with("(os error 2)")
 }
 
-/// Returns whether an answer of the user can avoid this failure of OpenSSH. Its exit code is the
-/// same for every error.
-pub(crate) fn needs_answer(messages: &str) -> bool {
+/// Returns whether OpenSSH reports that the server has refused the user, or the user the server.
+/// Its exit code is the same for every error.
+pub(crate) fn is_refused_login(messages: &str) -> bool {
     const WORDS: [&str; 3] =
         ["Permission denied", "Host key verification failed", "authentication failures"];
     WORDS.iter().any(|words| messages.contains(words))
+}
+
+/// Returns whether OpenSSH reports that the server to which it has connected has closed the
+/// connection.
+pub(crate) fn is_dropped_connection(line: &str) -> bool {
+    let has_address = line.starts_with("Connection ") && !line.contains("UNKNOWN");
+    is_closed_connection(line) && (has_address || line.ends_with("Connection reset by peer"))
+}
+
+/// Returns whether OpenSSH reports that a connection has closed. Behind a jump host, it does so
+/// after any failure there.
+pub(crate) fn is_closed_connection(line: &str) -> bool {
+    line.starts_with("Connection closed by ")
+        || line.starts_with("Connection reset by ")
+        || line.contains("_exchange_identification: ")
+}
+
+/// Returns whether this question of OpenSSH needs no secret. It does not tell an askpass program.
+pub(crate) fn asks_yes_or_no(prompt: &str) -> bool {
+    let prompt = prompt.trim_end();
+    let endings =
+        ["(yes/no)?", "(yes/no):", "(yes/no/[fingerprint])?", "'no':", "the fingerprint:"];
+    endings.iter().any(|ending| prompt.ends_with(ending))
 }
 
 /// Returns whether a program has taken a whole line for the name of a program. Not all such

@@ -1,5 +1,6 @@
 //! Signals that stop a running command, or its remote side.
 
+pub(crate) mod inherited;
 pub(crate) mod watchdog;
 
 use std::io::{self, Read};
@@ -44,11 +45,7 @@ impl StopSignal {
     ///
     /// Without `/proc`, as on macOS, the signal keeps its inherited effect.
     pub fn or_hangup(self) -> Result<Self, ListenError> {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let ignored = status
-            .lines()
-            .find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-        if ignored.is_none_or(|signals| signals & 1 != 0) {
+        if inherited::was_ignored(SignalKind::hangup()) != Some(false) {
             return Ok(self);
         }
         let mut hangup = listen(SignalKind::hangup())?;
@@ -125,4 +122,15 @@ fn abort(node: &OctopiiNode) -> BoxFuture<'_, ()> {
 /// Listens for one signal.
 pub fn listen(kind: SignalKind) -> Result<Signal, ListenError> {
     signal(kind).map_err(ListenError)
+}
+
+/// Makes a write beyond `ulimit -f` fail with an error, where SIGXFSZ would kill the process. Call
+/// this within a runtime.
+pub fn survive_file_size_limit() -> Result<(), ListenError> {
+    let too_large = SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw());
+    if inherited::was_ignored(too_large) == Some(true) {
+        return Ok(());
+    }
+    // The handler stays for the life of the process. The programs that it starts do not get it.
+    listen(too_large).map(drop)
 }

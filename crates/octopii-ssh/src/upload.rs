@@ -15,7 +15,9 @@ use flate2::write::GzEncoder;
 use octopii::network::Executor;
 use tokio::sync::{Mutex, OnceCell};
 
-use self::binary::{FileDigest, measure, open_own_binary, own_digest, own_system, remember};
+use self::binary::{
+    FileDigest, measure, open_own_binary, own_digest, own_system, remember, without_symbols,
+};
 use self::c_library::{CLibrary, GlibcVersion, OF_PACKAGES, needed_glibc};
 use self::cross_arch::{CrossArchProgram, Processor, ProgramLookupError};
 use self::libraries::loaded_libraries;
@@ -36,6 +38,8 @@ pub(super) struct UploadCache {
 /// A program for a host.
 pub(super) struct ProgramUpload {
     pub(super) program: UploadFile,
+    /// The program with its symbols.
+    pub(super) original: FileDigest,
     /// For a host on which the program does not run by itself. Empty if this machine lacks them.
     pub(super) libraries: Vec<UploadFile>,
     /// What an error calls the program.
@@ -147,11 +151,10 @@ impl ProgramUpload {
         let mut file = open_own_binary()?;
         let mut plain = Vec::new();
         file.read_to_end(&mut plain)?;
-        let mut program = UploadFile::new(String::new(), plain)?;
-        program.name = program.measured.digest.to_string();
-        remember(&file, program.measured.digest);
+        let original = measure(&plain[..])?;
+        remember(&file, original.digest);
 
-        let libraries = loaded_libraries(&program.plain).unwrap_or_else(|e| {
+        let libraries = loaded_libraries(&plain).unwrap_or_else(|e| {
             tracing::debug!(target: "octopii::ssh::upload", "cannot read the C library: {e}");
             BTreeMap::new()
         });
@@ -159,8 +162,10 @@ impl ProgramUpload {
         Ok(Self {
             libraries: libraries.collect::<io::Result<_>>()?,
             title: "the local octopii binary".to_owned(),
-            needed_glibc: known_glibc(&program.plain),
-            program,
+            needed_glibc: known_glibc(&plain),
+            // A login knows only the digest of the whole file.
+            program: UploadFile::new(original.digest.to_string(), without_symbols(plain))?,
+            original,
         })
     }
 
@@ -177,6 +182,7 @@ impl ProgramUpload {
             libraries: Vec::new(),
             title: other.path.display().to_string(),
             needed_glibc: known_glibc(&program.plain),
+            original: program.measured,
             program,
         })
     }

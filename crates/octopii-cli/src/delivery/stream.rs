@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use octopii::transfer::Source;
 use octopii_send::internal::{self as send, StreamSource};
+use octopii_ssh::internal::command_with_inherited_signals;
 use octopii_ssh::internal::{StopSignal, TICKET_VARIABLE};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncRead, ReadBuf};
@@ -147,7 +148,7 @@ impl ShellProcess {
         has_pipefail: bool,
         script: &OsStr,
     ) -> io::Result<(Self, pipe::Receiver)> {
-        let mut command = Command::new(shell);
+        let mut command = command_with_inherited_signals(shell);
         if has_pipefail {
             command.args(["-o", "pipefail"]);
         }

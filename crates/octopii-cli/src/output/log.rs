@@ -22,7 +22,7 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 use super::relay;
-use super::screen::above_bars;
+use super::screen::{above_bars, outside_questions};
 use super::warnings::WARNINGS;
 
 /// Permanent errors of a node also end its command, which prints them. Their log messages are off.
@@ -46,6 +46,9 @@ const MAX_WAITING: usize = 1 << 20;
 
 /// Time for which the end of the command waits for a reader.
 pub(crate) const LAST_WAIT: Duration = Duration::from_secs(5);
+
+/// Time for which other text on the terminal waits for the lines before it.
+pub(crate) const SHORT_WAIT: Duration = Duration::from_millis(200);
 
 /// Logs, progress and errors.
 pub(crate) static STDERR: NonBlockingLog =
@@ -134,9 +137,10 @@ impl NonBlockingLog {
         Self { open, queue: Mutex::new(queue), changed: Condvar::new() }
     }
 
-    /// Adds a line, like [`push`](Self::push).
+    /// Adds a line, like [`push`](Self::push). It waits for the answer to an open question.
     pub(crate) fn line(&'static self, line: impl Display) {
-        above_bars(|| self.push(format!("{line}\n").as_bytes()));
+        let line = format!("{line}\n");
+        outside_questions(line.as_bytes(), move |line| above_bars(|| self.push(line)));
     }
 
     /// Adds `text`, or drops it if the queue is full.

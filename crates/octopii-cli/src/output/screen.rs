@@ -1,10 +1,10 @@
-//! Lets lines and progress bars share a terminal.
+//! Lets lines, progress bars and the questions of ssh share a terminal.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use indicatif::MultiProgress;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 static BARS: Mutex<Weak<MultiProgress>> = Mutex::new(Weak::new());
 
@@ -12,6 +12,58 @@ static HAS_FRAME: AtomicBool = AtomicBool::new(false);
 
 /// Number of programs that may be asking the user a question. A frame would erase it.
 static PAUSES: AtomicUsize = AtomicUsize::new(0);
+
+/// Bytes of text that can wait for an answer. More are printed into the question, so that no result
+/// is lost.
+const MAX_HELD: usize = 1 << 20;
+
+static HELD: Mutex<HeldOutput> = Mutex::new(HeldOutput { questions: 0, len: 0, texts: Vec::new() });
+
+/// What the command has printed during open questions.
+struct HeldOutput {
+    questions: usize,
+    len: usize,
+    /// Each prints one text.
+    texts: Vec<Box<dyn FnOnce() + Send>>,
+}
+
+impl HeldOutput {
+    /// Prints the texts. That can block, so it happens without the lock.
+    fn release(mut held: MutexGuard<'_, Self>) {
+        let texts = std::mem::take(&mut held.texts);
+        held.len = 0;
+        drop(held);
+        texts.into_iter().for_each(|print| print());
+    }
+}
+
+/// Holds all lines and bars back until [`end_question`].
+pub(super) fn begin_question() {
+    pause();
+    HELD.lock().questions += 1;
+}
+
+pub(super) fn end_question() {
+    let mut held = HELD.lock();
+    held.questions -= 1;
+    if held.questions == 0 {
+        HeldOutput::release(held);
+    }
+    resume();
+}
+
+/// Calls `print` with the `text`: at once, or when no question is open any more.
+pub(super) fn outside_questions(text: &[u8], print: impl FnOnce(&[u8]) + Send + 'static) {
+    let mut held = HELD.lock();
+    if held.questions == 0 || held.len + text.len() > MAX_HELD {
+        HeldOutput::release(held);
+        return print(text);
+    }
+
+    held.len += text.len();
+    let text = text.to_vec();
+    held.texts.push(Box::new(move || print(&text)));
+}
 
 /// Notes the bars that are on the terminal, until they are dropped.
 pub(super) fn show(bars: &Arc<MultiProgress>) {

@@ -8,7 +8,7 @@ use octopii_ssh::internal::{Event, EventCallback, FileDigest};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::log::{ADVICE, HAS_LOGIN, STDERR};
+use super::log::{ADVICE, HAS_LOGIN, SHORT_WAIT, STDERR};
 use super::progress::{Bar, ProgressBars};
 use super::warnings::WARNINGS;
 use super::{Output, bytes, path_line};
@@ -37,6 +37,11 @@ fn print(output: Output, uploads: &ProgramUploadBars, event: Event<'_>) {
         Event::LoggingIn => HAS_LOGIN.store(true, Ordering::Relaxed),
         Event::Asking => super::screen::pause(),
         Event::Asked => super::screen::resume(),
+        Event::QuestionOpened => {
+            super::screen::begin_question();
+            STDERR.drain(SHORT_WAIT);
+        }
+        Event::QuestionClosed => super::screen::end_question(),
         Event::Prompt(line) if output.interactive() => STDERR.line(line),
         Event::Silent { login } if !output.is_quiet() => {
             tracing::warn!(target: ADVICE, "still waiting for an answer from {login}");

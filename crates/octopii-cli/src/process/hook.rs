@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use octopii::release::Installed;
 use octopii::transfer::display_text;
+use octopii_ssh::internal::command_with_inherited_signals;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
@@ -63,7 +64,7 @@ async fn run(
 ) -> io::Result<ExitStatus> {
     let input = print_output(mark, last)?;
     let mut ended = signal(SignalKind::child())?;
-    let mut command = Command::new("sh");
+    let mut command = command_with_inherited_signals("sh");
     command.arg("-c").arg(script).current_dir(version.path()).process_group(0);
     command
         .env("OCTOPII_RELEASE_VERSION", version.version().to_string())

@@ -7,11 +7,14 @@ mod bundles;
 mod copied_links;
 mod data_port;
 mod destinations;
+#[cfg(target_os = "linux")]
+mod dropped_logins;
 mod edits;
 mod from;
 mod inplace;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod libraries;
+mod losses;
 mod overlap;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod processors;

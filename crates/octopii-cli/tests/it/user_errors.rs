@@ -318,7 +318,7 @@ fn create_store(home: &Home, args: &[&str]) {
 fn on_a_full_disk(home: &Home, blocks: u32, args: &[&str]) -> std::process::Command {
     let plain = home.command(args);
     let mut command = std::process::Command::new("sh");
-    let script = format!("trap '' XFSZ; ulimit -f {blocks}; exec \"$0\" \"$@\"");
+    let script = format!("ulimit -f {blocks}; exec \"$0\" \"$@\"");
     command.args(["-c", &script]).arg(plain.get_program()).args(plain.get_args());
     command.current_dir(home.path());
     for (name, value) in plain.get_envs() {

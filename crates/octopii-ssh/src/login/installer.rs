@@ -157,7 +157,7 @@ impl Installer {
 
         let login = host.login;
         let size = self.uploads.content(&upload.program, host.has_gzip).await?.len() as u64;
-        (self.events)(Event::Uploading { login, binary: upload.program.measured, size });
+        (self.events)(Event::Uploading { login, binary: upload.original, size });
         let _ending = UploadGuard { events: &self.events, login };
         for _ in 0..MAX_UPLOADS {
             let step = self.fill_place(host, upload).await?;

@@ -1,63 +1,219 @@
 //! Limits the logins that pass one sshd at the same time.
+//!
+//! sshd drops connections while too many have not yet authenticated. Nothing shows when a login has
+//! passed a jump host, so it keeps its place for a *turn*, after which it probably waits for a dead
+//! host. Each drop shows that this guess was wrong, so it halves the places, and doubles the turn.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::sync::watch;
 
-use crate::machine::login::SshHostConfig;
+use super::silence::tick;
+use crate::machine::login::{LoginProcess, Question, SshHostConfig};
 
 /// By default, sshd refuses more than ten logins in progress.
-const MAX_LOGINS: usize = 8;
+const MAX_PLACES: usize = 8;
 
-/// A longer login gives up its place. It has probably passed the jump host, and waits for a dead
-/// host or for the user.
-const LONGEST_TURN: Duration = Duration::from_secs(3);
+/// Limits of a turn. A dead host delays the next login by that time.
+const FIRST_TURN: Duration = Duration::from_secs(3);
+const LONGEST_TURN: Duration = Duration::from_secs(12);
 
 /// One queue for each host that ssh connects to directly. All others can share a jump host, so they
 /// share the queue without a name.
-#[derive(Default)]
-pub(super) struct LoginQueues(Mutex<BTreeMap<Option<String>, Arc<Semaphore>>>);
+pub(super) struct LoginQueues {
+    by_server: Mutex<BTreeMap<Option<String>, Arc<LoginQueue>>>,
+    may_ask: bool,
+}
+
+struct LoginQueue {
+    /// Held by the login that is next.
+    head: tokio::sync::Mutex<()>,
+    state: watch::Sender<QueueState>,
+}
+
+struct QueueState {
+    places: usize,
+    turn: Duration,
+    /// Whether the next login is likely to ask a question. Logins that waited for the terminal
+    /// together would all exceed the server's time limit, which counts as a failure of each.
+    expects_question: bool,
+    taken_places: usize,
+    /// Number of logins in progress, with or without a place, and number of those that have begun.
+    running: usize,
+    begun: u64,
+    /// Value of `begun` when the places were last halved.
+    reduced_at: u64,
+}
+
+/// A login that has left the queue, until it has succeeded or failed.
+pub(super) struct QueuedLogin {
+    queue: Arc<LoginQueue>,
+    number: u64,
+    has_place: bool,
+    began_beside_others: bool,
+}
 
 impl LoginQueues {
-    /// Runs the `login` to a host with these settings when its turn has come.
-    pub(super) async fn run<T>(&self, host: &SshHostConfig, login: impl Future<Output = T>) -> T {
-        let server = if host.is_direct { host.host_name.clone() } else { None };
-        let new_queue = || Arc::new(Semaphore::new(MAX_LOGINS));
-        let queue = Arc::clone(self.0.lock().entry(server).or_insert_with(new_queue));
+    /// `may_ask` says whether the logins take turns at the terminal.
+    pub(super) fn new(may_ask: bool) -> Self {
+        Self { by_server: Mutex::default(), may_ask }
+    }
 
-        let mut login = pin!(login);
-        let place = queue.acquire().await;
-        if let Ok(outcome) = timeout(LONGEST_TURN, &mut login).await {
-            return outcome;
+    /// Waits until a login to a host with these settings may begin.
+    pub(super) async fn enter(&self, host: &SshHostConfig) -> QueuedLogin {
+        let server = if host.is_direct { host.host_name.clone() } else { None };
+        let new_queue = || Arc::new(LoginQueue::new(self.may_ask));
+        let queue = Arc::clone(self.by_server.lock().entry(server).or_insert_with(new_queue));
+
+        let _head = queue.head.lock().await;
+        // No error is possible, because the queue holds the sender.
+        drop(queue.state.subscribe().wait_for(QueueState::has_room).await);
+        queue.state.send_modify(|state| {
+            state.taken_places += 1;
+            state.running += 1;
+            state.begun += 1;
+        });
+
+        let state = queue.state.borrow();
+        QueuedLogin {
+            queue: Arc::clone(&queue),
+            number: state.begun,
+            has_place: true,
+            began_beside_others: state.running > 1,
         }
-        drop(place);
-        login.await
+    }
+}
+
+impl LoginQueue {
+    fn new(expects_question: bool) -> Self {
+        let state = QueueState {
+            places: MAX_PLACES,
+            turn: FIRST_TURN,
+            expects_question,
+            taken_places: 0,
+            running: 0,
+            begun: 0,
+            reduced_at: 0,
+        };
+        Self { head: tokio::sync::Mutex::default(), state: watch::Sender::new(state) }
+    }
+}
+
+impl QueueState {
+    fn has_room(&self) -> bool {
+        self.taken_places < if self.expects_question { 1 } else { self.places }
+    }
+}
+
+impl QueuedLogin {
+    /// Gives the place up after the turn, which does not run during a question.
+    pub(super) async fn keep_place(&mut self, process: &dyn LoginProcess) -> Infallible {
+        let mut silence = Duration::ZERO;
+        while silence < self.queue.state.borrow().turn {
+            silence += tick().await;
+            if process.has_asked() && process.question() == Question::Open {
+                silence = Duration::ZERO;
+                self.queue.state.send_modify(|state| state.expects_question = true);
+            }
+        }
+
+        self.has_place = false;
+        self.queue.state.send_modify(|state| {
+            state.taken_places -= 1;
+            state.expects_question = process.has_asked();
+        });
+        std::future::pending().await
+    }
+
+    pub(super) fn record_success(self, has_asked: bool) {
+        self.queue.state.send_modify(|state| {
+            state.places = MAX_PLACES.min(state.places + 1);
+            state.expects_question = has_asked;
+        });
+    }
+
+    /// Records that the server has dropped this login. Returns whether the other logins can be the
+    /// cause, so that a repetition can succeed.
+    pub(super) fn record_drop(self) -> bool {
+        let was_alone = !self.began_beside_others && self.queue.state.borrow().begun == self.number;
+        self.queue.state.send_modify(|state| {
+            if self.number > state.reduced_at {
+                state.reduced_at = state.begun;
+                state.places = state.places.div_ceil(2);
+                state.turn = LONGEST_TURN.min(2 * state.turn);
+            }
+        });
+        !was_alone
+    }
+}
+
+impl Drop for QueuedLogin {
+    fn drop(&mut self) {
+        self.queue.state.send_modify(|state| {
+            state.running -= 1;
+            state.taken_places -= usize::from(self.has_place);
+        });
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures_util::future::join_all;
+    use futures_util::future::{BoxFuture, join_all};
     use tokio::time::{Instant, sleep};
 
     use super::*;
+    use crate::machine::login::LoginExit;
 
-    /// Returns the second at which the last of 17 logins begins, if each takes this long.
-    async fn last_start(settings: impl Fn(usize) -> SshHostConfig, seconds: u64) -> u64 {
-        let queues = LoginQueues::default();
+    #[derive(Clone, Copy)]
+    struct Login {
+        seconds: u64,
+        asks: bool,
+    }
+
+    impl LoginProcess for Login {
+        fn has_asked(&self) -> bool {
+            self.asks
+        }
+
+        fn question(&self) -> Question {
+            if self.asks { Question::Open } else { Question::None }
+        }
+
+        fn end(self: Box<Self>) -> BoxFuture<'static, LoginExit> {
+            unreachable!()
+        }
+    }
+
+    fn silent(seconds: u64) -> Login {
+        Login { seconds, asks: false }
+    }
+
+    /// Returns the second at which the last of 17 logins begins.
+    async fn last_start(
+        queues: LoginQueues,
+        settings: impl Fn(usize) -> SshHostConfig,
+        login: Login,
+    ) -> u64 {
         let start = Instant::now();
-        let login = async || {
+        let log_in = async |n| {
+            let mut queued = queues.enter(&settings(n)).await;
             let begun = start.elapsed().as_secs();
-            sleep(Duration::from_secs(seconds)).await;
+            tokio::select! {
+                () = sleep(Duration::from_secs(login.seconds)) => {}
+                never = queued.keep_place(&login) => match never {},
+            }
+            queued.record_success(login.asks);
             begun
         };
-        let logins = (0..17).map(async |n| queues.run(&settings(n), login()).await);
-        join_all(logins).await[16]
+        join_all((0..17).map(log_in)).await[16]
+    }
+
+    fn behind_jump_host(_: usize) -> SshHostConfig {
+        SshHostConfig::default()
     }
 
     #[tokio::test(start_paused = true)]
@@ -67,9 +223,30 @@ mod tests {
             is_direct: true,
             ..SshHostConfig::default()
         };
-        assert_eq!(last_start(|n| direct(format!("web{n}")), 130).await, 0);
-        assert_eq!(last_start(|_| direct("web".to_owned()), 1).await, 2);
-        assert_eq!(last_start(|_| SshHostConfig::default(), 1).await, 2);
-        assert_eq!(last_start(|_| SshHostConfig::default(), 130).await, 6, "dead hosts");
+        let queues = || LoginQueues::new(false);
+        assert_eq!(last_start(queues(), |n| direct(format!("web{n}")), silent(130)).await, 0);
+        assert_eq!(last_start(queues(), |_| direct("web".to_owned()), silent(1)).await, 2);
+        assert_eq!(last_start(queues(), behind_jump_host, silent(1)).await, 2);
+        assert_eq!(last_start(queues(), behind_jump_host, silent(130)).await, 6, "dead hosts");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_login_waits_at_a_jump_host_for_the_question_of_another() {
+        let queues = || LoginQueues::new(true);
+        let asking = Login { seconds: 20, asks: true };
+        assert_eq!(last_start(queues(), behind_jump_host, asking).await, 16 * 20);
+        assert_eq!(last_start(queues(), behind_jump_host, silent(1)).await, 2);
+        assert_eq!(last_start(queues(), behind_jump_host, silent(130)).await, 6, "dead hosts");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn drops_of_one_crowd_halve_the_places_once() {
+        let queues = LoginQueues::new(false);
+        let host = SshHostConfig::default();
+        assert!(!LoginQueues::new(false).enter(&host).await.record_drop(), "it was alone");
+
+        let crowd = join_all((0..MAX_PLACES).map(|_| queues.enter(&host))).await;
+        assert!(crowd.into_iter().all(QueuedLogin::record_drop));
+        assert_eq!(last_start(queues, behind_jump_host, silent(130)).await, 4 * 6);
     }
 }

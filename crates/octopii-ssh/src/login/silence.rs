@@ -14,6 +14,9 @@ const GRACE: Duration = Duration::from_secs(2);
 /// Time for a person to answer a question that cannot be seen.
 pub(crate) const UNSEEN_QUESTION: Duration = Duration::from_secs(60);
 
+/// Time limit for a login, apart from its open questions.
+pub(crate) const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// Time after which the user learns which host is silent.
 pub(crate) const NAME_SILENT_HOST: Duration = Duration::from_secs(10);
 
@@ -29,7 +32,7 @@ pub enum LoginTimeout {
     /// Shortens those limits. It is also the time for ssh to connect, unless the user's ssh
     /// configuration sets one.
     AtMost(Duration),
-    /// Replaces those limits, and also limits a question.
+    /// Replaces those limits.
     Exactly(Duration),
 }
 
@@ -99,7 +102,7 @@ pub(crate) fn is_user_timeout(error: &io::Error) -> bool {
 }
 
 /// Waits until a login has had no open question for this `time`. While one is possible, waits for
-/// at least the `allowance`.
+/// at least the `allowance`. If nothing is known, a password must not be cut off.
 pub(crate) async fn until_unattended(
     process: &dyn LoginProcess,
     time: Duration,
@@ -111,8 +114,9 @@ pub(crate) async fn until_unattended(
         match process.question() {
             Question::Open => silence = Duration::ZERO,
             Question::Possible if silence < allowance => {}
-            Question::Possible | Question::None if silence >= time => return,
-            Question::Possible | Question::None => {}
+            Question::Unknown if silence < LOGIN_TIMEOUT => {}
+            _ if silence >= time => return,
+            _ => {}
         }
     }
 }
@@ -127,7 +131,7 @@ pub(crate) async fn sleep_awake(time: Duration) {
 }
 
 /// Sleeps for a moment, and returns its length without a suspension.
-async fn tick() -> Duration {
+pub(super) async fn tick() -> Duration {
     let begun = Instant::now();
     sleep(TICK).await;
     begun.elapsed().min(2 * TICK)
@@ -166,11 +170,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn open_question_stops_the_clock_and_a_possible_one_gets_an_allowance() {
-        for (question, seconds) in
-            [(Question::None, 5), (Question::Possible, 60), (Question::Open, 205)]
-        {
+        for (question, seconds) in [
+            (Question::None, 5),
+            (Question::Possible, 60),
+            (Question::Unknown, 300),
+            (Question::Open, 405),
+        ] {
             let begun = Instant::now();
-            let process = Asking(question, begun + Duration::from_secs(200));
+            let process = Asking(question, begun + Duration::from_secs(400));
             until_unattended(&process, Duration::from_secs(5), UNSEEN_QUESTION).await;
             assert_eq!(begun.elapsed().as_secs(), seconds, "{question:?}");
         }

@@ -30,8 +30,14 @@ pub trait LoginProcess: Send + Sync {
     /// Reports the messages so far and all later ones, or stops reporting them.
     fn show_messages(&self, _are_shown: bool) {}
 
-    /// Drops the messages so far, such as a banner. They explain no later error.
-    fn clear_messages(&self) {}
+    /// Records that the command runs on the host. No question follows, and the messages so far,
+    /// such as a banner, explain no later error.
+    fn note_logged_in(&mut self) {}
+
+    /// Returns whether a question has taken its turn at the terminal, or waits for it.
+    fn has_asked(&self) -> bool {
+        false
+    }
 
     /// Returns whether the login is waiting for a person at this moment.
     fn question(&self) -> Question;
@@ -47,8 +53,21 @@ pub enum Question {
     None,
     /// A person could have been asked out of sight, as by the ssh agent.
     Possible,
+    /// The processes of the login cannot be examined.
+    Unknown,
     /// The login waits for an answer.
     Open,
+}
+
+/// How the questions of a login reach the user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum QuestionRoute {
+    /// The program asks as it likes.
+    Direct,
+    /// Each question waits until no other login has one on the terminal.
+    InTurn,
+    /// A question ends the login.
+    Refused,
 }
 
 /// How the user wants to log in.
@@ -68,8 +87,7 @@ pub struct LoginCommand<'a> {
     /// The `[user@]host`.
     pub login: &'a str,
     pub(crate) words: &'a [String],
-    /// Whether the program may ask the user. Otherwise, OpenSSH fails instead.
-    pub(crate) may_ask: bool,
+    pub(crate) questions: QuestionRoute,
     pub(crate) settings: &'a SshHostConfig,
     pub(crate) events: &'a EventCallback,
 }
@@ -95,6 +113,10 @@ pub struct SshHostConfig {
     pub is_direct: bool,
     /// The user's `ConnectTimeout`.
     pub connect_timeout: Option<Duration>,
+    /// Whether the program is OpenSSH 8.4 or older.
+    pub is_old_version: bool,
+    /// Whether the program is known to print its errors.
+    pub prints_errors: bool,
 }
 
 /// How a login has ended.
@@ -105,17 +127,30 @@ pub struct LoginExit {
     pub(super) messages: String,
     /// The numbers of entries that the host has removed, by the position of their permit.
     pub(crate) removed: BTreeMap<u32, u64>,
+    pub(crate) drop_evidence: DropEvidence,
+    /// Whether a question has waited so long for the terminal that the login was ended.
+    pub(crate) has_missed_turn: bool,
+}
+
+/// Whether a server has closed the connection before the authentication, as sshd does with a crowd.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DropEvidence {
+    None,
+    /// ssh has named no other cause. With `LogLevel ERROR`, it does not always name this one.
+    NoOtherCause,
+    Stated,
 }
 
 impl LoginExit {
     /// Returns the end of a program with this `status` and these last `messages`.
     pub fn new(status: ExitStatus, messages: String) -> Self {
-        Self { status: Some(status), messages, removed: BTreeMap::new() }
-    }
-
-    /// Returns whether the login could succeed if it may ask the user.
-    pub(crate) fn needs_answer(&self) -> bool {
-        released_text::needs_answer(&self.messages)
+        Self {
+            status: Some(status),
+            drop_evidence: DropEvidence::None,
+            messages,
+            removed: BTreeMap::new(),
+            has_missed_turn: false,
+        }
     }
 
     pub(crate) fn code(&self) -> Option<i32> {

@@ -20,13 +20,8 @@ pub(super) fn can_reach_person() -> bool {
 }
 
 /// Returns whether the process `login`, or one below it, is asking the user. It is if it has opened
-/// the terminal, or is an askpass program.
-pub(super) fn is_open(login: u32) -> bool {
-    // Without `/proc`, or behind sudo, nothing is known. A password must not be cut off.
-    find_question(login).unwrap_or(true)
-}
-
-fn find_question(login: u32) -> io::Result<bool> {
+/// the terminal, or is an askpass program. Fails without `/proc`, and behind sudo.
+pub(super) fn is_open(login: u32) -> io::Result<bool> {
     let mut todo = vec![login.to_string()];
     for examined in 0..MAX_PROCESSES {
         let Some(pid) = todo.pop() else { return Ok(false) };
@@ -39,7 +34,7 @@ fn find_question(login: u32) -> io::Result<bool> {
         let children = fs::read_to_string(process.join("task").join(pid).join("children"))?;
         todo.extend(children.split_whitespace().map(str::to_owned));
     }
-    Ok(true)
+    Err(io::Error::other("the login has too many processes"))
 }
 
 /// ssh, sudo and their like open this name for one question, and close it after the answer.

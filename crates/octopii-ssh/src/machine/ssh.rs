@@ -1,6 +1,8 @@
-//! The ssh program, and its messages on standard error.
+//! The ssh program.
 
-use std::collections::{BTreeMap, VecDeque};
+mod dialogue;
+mod messages;
+
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -10,27 +12,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use octopii::transfer::display_text;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::unix::pipe::Receiver;
-use tokio::process::{Child, ChildStderr, Command};
+use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use self::dialogue::{Dialogue, HelperState, QuestionRelay, TerminalTurn};
+use self::messages::SshMessages;
+use super::askpass::AskpassDir;
 use super::login::{
-    LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, Question,
-    SshHostConfig,
+    DropEvidence, LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams,
+    Question, QuestionRoute, SshHostConfig,
 };
 use super::questions;
-use crate::event::{Event, EventCallback};
-use crate::paths::advice::ADVICE;
 use crate::protocol::channel;
-use crate::protocol::message::{REMOTE_OUTPUT, REMOVED, WARNING};
-use crate::released_text;
+use crate::signals::inherited::command_with_inherited_signals;
 
 /// Environment variable with a ticket. That is a secret, so ssh does not inherit it.
 pub const TICKET_VARIABLE: &str = "OCTOPII_TICKET";
@@ -41,16 +41,6 @@ const OPENSSH_OPTIONS: [&str; 5] =
 
 /// OpenSSH refuses a much longer `ConnectTimeout`. The system gives up far earlier.
 const MAX_CONNECT_SECONDS: f64 = 86_400.0;
-
-/// Maximum number and length of the kept lines of standard error.
-const MAX_LINES: usize = 40;
-const MAX_LINE: u64 = 1024;
-
-/// Maximum number of directories with a count of removals.
-const MAX_COUNTS: u32 = 1 << 20;
-
-/// Number of lines in an error. ssh prints the cause last.
-const LINES_IN_ERROR: usize = 3;
 
 /// Time for ssh to end after its input has ended, or after SIGTERM.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,6 +57,7 @@ pub(crate) struct SshCommand {
     options: LoginOptions,
     /// Has a receiver for each process that is in use, or is ending after SIGTERM.
     running: watch::Sender<()>,
+    terminal: TerminalTurn,
 }
 
 /// A running login. Dropping it ends the program, unless the host has ended the session.
@@ -75,22 +66,20 @@ pub(crate) struct SshCommand {
 struct SshProcess {
     /// `None` only during the drop.
     child: Option<Child>,
-    may_ask: bool,
+    questions: QuestionRoute,
     is_openssh: bool,
+    prints_errors: bool,
     running: watch::Receiver<()>,
     runtime: Handle,
     /// Another handle of its standard output. `None` once the host has ended the session.
     output: Option<OwnedFd>,
-    messages: Arc<Mutex<SshStderr>>,
+    messages: SshMessages,
     reading: JoinSet<()>,
-    events: EventCallback,
-}
-
-#[derive(Default)]
-struct SshStderr {
-    lines: VecDeque<String>,
-    are_shown: bool,
-    removed: BTreeMap<u32, u64>,
+    helpers: Arc<Mutex<HelperState>>,
+    /// Dropping this ends the [`Dialogue`].
+    dialogue: Option<oneshot::Sender<()>>,
+    /// Present if each question is to end the login.
+    _refusal: Option<AskpassDir>,
 }
 
 /// Returns whether the command `line` has the options of OpenSSH.
@@ -102,69 +91,56 @@ pub(crate) fn is_openssh(line: &OsStr) -> bool {
 
 impl LoginProgram for SshCommand {
     fn start(&self, command: LoginCommand<'_>) -> io::Result<LoginStreams> {
-        let LoginCommand { login, words, may_ask, settings, events } = command;
-        let mut command = Command::from(self.command());
+        let LoginCommand { login, words, questions, settings, events } = command;
+        let relay = (questions == QuestionRoute::InTurn).then(QuestionRelay::open).transpose()?;
+        let refusal = (questions == QuestionRoute::Refused).then(AskpassDir::create).transpose()?;
+        let askpass = relay.as_ref().map(|relay| &relay.dir).or(refusal.as_ref());
+
+        let mut ssh = self.command(askpass.is_some_and(|it| it.needs_own_session(settings)));
+        if let Some(askpass) = askpass {
+            askpass.apply(&mut ssh, settings);
+        }
         if is_openssh(&self.options.line) {
-            command.args(OPENSSH_OPTIONS);
-            if !self.options.may_forward {
-                command.args(["-a", "-k"]);
-            }
-            if !settings.persists || !self.options.may_forward {
-                // Ctrl-C would end the other logins that share the connection, or they would lack
-                // the agent. An existing one is still used.
-                command.arg("-oControlMaster=no");
-            }
-            // That limit would also run while the user answers a question of the jump host.
-            let may_ask_for_proxy = may_ask && !settings.is_direct && questions::can_reach_person();
-            if let Some(limit) = self.options.connect_timeout
-                && !may_ask_for_proxy
-                && settings.connect_timeout.is_none()
-            {
-                let seconds = limit.as_secs_f64().ceil().min(MAX_CONNECT_SECONDS);
-                command.arg(format!("-oConnectTimeout={seconds}"));
-            }
-            if !may_ask {
-                command.arg("-oBatchMode=yes");
-            }
+            self.add_options(&mut ssh, questions, settings);
         }
-        if !may_ask {
-            // The ssh for a jump host, or inside a script, gets only the variables.
-            command.env("SSH_ASKPASS_REQUIRE", "force").env("SSH_ASKPASS", "false");
-        }
-        command
-            .arg(login)
-            .args(words)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        let mut child = command.spawn()?;
-        let streams = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        let (Some(stdin), Some(stdout), Some(stderr)) = streams else {
+        ssh.arg(login).args(words);
+        ssh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+
+        let mut child = Command::from(ssh).spawn()?;
+        let parts = (child.id(), child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let (Some(pid), Some(stdin), Some(stdout), Some(stderr)) = parts else {
             return Err(io::ErrorKind::BrokenPipe.into());
         };
         channel::enlarge(&stdin);
         channel::enlarge(&stdout);
-        let messages = Arc::default();
+
+        let messages = SshMessages::new(events);
         let mut reading = JoinSet::new();
-        reading.spawn(read_messages(
-            stderr,
-            login.to_owned(),
-            Arc::clone(&messages),
-            Arc::clone(events),
-        ));
-        let output = Some(stdout.as_fd().try_clone_to_owned()?);
-        let process = SshProcess {
-            child: Some(child),
-            may_ask,
-            is_openssh: is_openssh(&self.options.line),
-            running: self.running.subscribe(),
-            runtime: Handle::current(),
-            output,
-            messages,
-            reading,
+        reading.spawn(messages.clone().read(stderr, login.to_owned()));
+        let helpers = Arc::default();
+        let dialogue = Dialogue {
+            pid,
+            relay,
+            terminal: Arc::clone(&self.terminal),
+            helpers: Arc::clone(&helpers),
+            messages: messages.clone(),
             events: Arc::clone(events),
         };
-        let process = Box::new(process);
+
+        let process = Box::new(SshProcess {
+            child: Some(child),
+            questions,
+            is_openssh: is_openssh(&self.options.line),
+            prints_errors: settings.prints_errors,
+            running: self.running.subscribe(),
+            runtime: Handle::current(),
+            output: Some(stdout.as_fd().try_clone_to_owned()?),
+            messages,
+            reading,
+            helpers,
+            dialogue: questions::can_reach_person().then(|| self.begin(dialogue)),
+            _refusal: refusal,
+        });
         Ok(LoginStreams { stdin: Box::new(stdin), stdout: Box::new(stdout), process })
     }
 
@@ -182,22 +158,65 @@ impl LoginProgram for SshCommand {
         if !is_openssh(&self.options.line) {
             return None;
         }
-        let printed = self.command().args(["-G", login]).stdin(Stdio::null()).output().ok()?.stdout;
+        let mut ssh = self.command(false);
+        let printed = ssh.args(["-G", login]).stdin(Stdio::null()).output().ok()?.stdout;
         Some(SshHostConfig::parse(&String::from_utf8_lossy(&printed)))
     }
 }
 
 impl SshCommand {
     pub(crate) fn new(options: LoginOptions) -> Self {
-        Self { options, running: watch::Sender::default() }
+        Self { options, running: watch::Sender::default(), terminal: TerminalTurn::default() }
     }
 
-    fn command(&self) -> std::process::Command {
-        let line =
-            [OsStr::new("exec "), &self.options.line, OsStr::new(" \"$@\"")].join(OsStr::new(""));
-        let mut command = std::process::Command::new("/bin/sh");
+    fn command(&self, has_own_session: bool) -> std::process::Command {
+        let start = if has_own_session { "exec $(command -v setsid) " } else { "exec " };
+        let line = [start.as_ref(), &*self.options.line, " \"$@\"".as_ref()].join(OsStr::new(""));
+        let mut command = command_with_inherited_signals("/bin/sh");
         command.arg("-c").arg(line).arg("sh").env_remove(TICKET_VARIABLE);
         command
+    }
+
+    fn add_options(
+        &self,
+        ssh: &mut std::process::Command,
+        questions: QuestionRoute,
+        settings: &SshHostConfig,
+    ) {
+        ssh.args(OPENSSH_OPTIONS);
+        if !self.options.may_forward {
+            ssh.args(["-a", "-k"]);
+        }
+        if !settings.persists || !self.options.may_forward {
+            // Ctrl-C would end the other logins that share the connection, or they would lack the
+            // agent. An existing one is still used.
+            ssh.arg("-oControlMaster=no");
+        }
+
+        // That limit would also run while the user answers a question of the jump host.
+        let may_ask_for_proxy = !settings.is_direct && questions::can_reach_person();
+        if let Some(limit) = self.options.connect_timeout
+            && !may_ask_for_proxy
+            && settings.connect_timeout.is_none()
+        {
+            let seconds = limit.as_secs_f64().ceil().min(MAX_CONNECT_SECONDS);
+            ssh.arg(format!("-oConnectTimeout={seconds}"));
+        }
+        if questions == QuestionRoute::Refused {
+            // It then goes on to a key without a passphrase. A jump host lacks this option.
+            ssh.arg("-oBatchMode=yes");
+        }
+    }
+
+    /// Runs a dialogue until the result is dropped.
+    fn begin(&self, dialogue: Dialogue) -> oneshot::Sender<()> {
+        let (end, has_ended) = oneshot::channel();
+        let running = self.running.subscribe();
+        Handle::current().spawn(async move {
+            dialogue.run(has_ended).await;
+            drop(running);
+        });
+        end
     }
 }
 
@@ -217,21 +236,25 @@ impl SshHostConfig {
             persists: value("controlpersist ").is_some_and(|time| time != "no"),
             is_direct: host_name.is_some() && !has_proxy,
             connect_timeout: connect_seconds.map(Duration::from_secs),
+            // OpenSSH 8.5 has renamed this setting.
+            is_old_version: value("pubkeyacceptedkeytypes ").is_some(),
+            prints_errors: value("loglevel ").is_some_and(|it| !["SILENT", "QUIET"].contains(&it)),
         }
     }
 }
 
 impl LoginProcess for SshProcess {
     fn show_messages(&self, are_shown: bool) {
-        let mut messages = self.messages.lock();
-        messages.are_shown = are_shown;
-        if are_shown {
-            messages.lines.iter().for_each(|line| (self.events)(Event::Prompt(line)));
-        }
+        self.messages.show(are_shown);
     }
 
-    fn clear_messages(&self) {
-        self.messages.lock().lines.clear();
+    fn note_logged_in(&mut self) {
+        self.dialogue = None;
+        self.messages.clear();
+    }
+
+    fn has_asked(&self) -> bool {
+        self.helpers.lock().has_asked
     }
 
     fn question(&self) -> Question {
@@ -239,12 +262,17 @@ impl LoginProcess for SshProcess {
         if !questions::can_reach_person() {
             return Question::None;
         }
-        if self.may_ask && questions::is_open(pid) {
+        if self.helpers.lock().is_asking {
             return Question::Open;
+        }
+        match questions::is_open(pid) {
+            Ok(true) => return Question::Open,
+            Err(_) if self.questions == QuestionRoute::Direct => return Question::Unknown,
+            Ok(false) | Err(_) => {}
         }
 
         // A message can ask the user to touch a key, or to open a link.
-        let has_message = !self.messages.lock().lines.is_empty();
+        let has_message = !self.messages.is_empty();
         let has_agent = std::env::var_os("SSH_AUTH_SOCK").is_some();
         if self.is_openssh && (has_message || has_agent) {
             Question::Possible
@@ -260,6 +288,7 @@ impl LoginProcess for SshProcess {
 
 impl SshProcess {
     async fn wait(mut self) -> LoginExit {
+        self.dialogue = None;
         let draining = async {
             let mut output =
                 Receiver::from_owned_fd(self.output.as_ref()?.try_clone().ok()?).ok()?;
@@ -281,10 +310,21 @@ impl SshProcess {
                 "another process keeps the standard error of ssh open"
             );
         }
-        let SshStderr { lines, removed, .. } = std::mem::take(&mut *self.messages.lock());
-        let last: Vec<_> =
-            lines.iter().skip(lines.len().saturating_sub(LINES_IN_ERROR)).cloned().collect();
-        LoginExit { status, messages: last.join(" / "), removed }
+
+        let helpers = *self.helpers.lock();
+        let has_failed_itself = status.is_some_and(|status| status.code() == Some(255));
+        let drop_evidence = if has_failed_itself && !helpers.has_asked {
+            self.messages.drop_evidence(!self.prints_errors)
+        } else {
+            DropEvidence::None
+        };
+        LoginExit {
+            status,
+            messages: self.messages.last_lines(),
+            removed: self.messages.take_removed(),
+            drop_evidence,
+            has_missed_turn: helpers.has_missed_turn,
+        }
     }
 }
 
@@ -313,61 +353,14 @@ impl Drop for SshProcess {
     }
 }
 
-async fn read_messages(
-    stderr: ChildStderr,
-    login: String,
-    messages: Arc<Mutex<SshStderr>>,
-    events: EventCallback,
-) {
-    events(Event::LoggingIn);
-    let mut stderr = BufReader::new(stderr);
-    let mut bytes = Vec::new();
-    let mut is_at_start = true;
-    while let Ok(1..) = (&mut stderr).take(MAX_LINE).read_until(b'\n', &mut bytes).await {
-        let line = display_text(String::from_utf8_lossy(&bytes).trim());
-        // A log message can quote the text of a peer, so the rest of a long one is no report.
-        let removed = parse_removed(&line).filter(|_| is_at_start);
-        is_at_start = bytes.ends_with(b"\n");
-        // The rest of a long line of output keeps its mark.
-        let is_cut = bytes.starts_with(REMOTE_OUTPUT.as_bytes()) && !bytes.ends_with(b"\n");
-        bytes.truncate(if is_cut { REMOTE_OUTPUT.len() } else { 0 });
-        if let Some(warning) = line.strip_prefix(WARNING) {
-            tracing::warn!(target: ADVICE, "{login}: {warning}");
-            continue;
-        }
-        if let Some(output) = line.strip_prefix(REMOTE_OUTPUT.trim_end()) {
-            events(Event::Output { login: &login, line: output });
-            continue;
-        }
-        tracing::info!(target: "octopii::ssh::process", "ssh: {line}");
-        let mut messages = messages.lock();
-        if let Some((permit, count)) = removed {
-            let known = messages.removed.entry(permit).or_default();
-            *known = count.max(*known);
-            continue;
-        }
-        if messages.are_shown {
-            events(Event::Prompt(&line));
-        }
-        if messages.lines.len() == MAX_LINES {
-            messages.lines.pop_front();
-        }
-        let is_noise = line.is_empty() || released_text::is_new_host_key(&line);
-        if !is_noise && messages.lines.back() != Some(&line) {
-            messages.lines.push_back(line);
-        }
-    }
-}
-
-fn parse_removed(line: &str) -> Option<(u32, u64)> {
-    let (permit, count) = line.strip_prefix(REMOVED)?.split_once(' ')?;
-    let permit = permit.parse().ok().filter(|permit| *permit < MAX_COUNTS)?;
-    Some((permit, count.parse().ok()?))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use super::messages::MAX_LINE;
     use super::*;
+    use crate::event::EventCallback;
+    use crate::protocol::message::REMOVED;
 
     /// Runs a script in place of ssh.
     async fn run(program: &Path, script: &str, may_forward: bool) -> LoginExit {
@@ -382,8 +375,9 @@ mod tests {
         });
         let events: EventCallback = Arc::new(|_| {});
         let settings = &SshHostConfig::default();
+        let questions = QuestionRoute::Direct;
         let command =
-            LoginCommand { login: "web1", words: &[], may_ask: true, settings, events: &events };
+            LoginCommand { login: "web1", words: &[], questions, settings, events: &events };
         let process = program.start(command).unwrap().process;
         process.end().await
     }

@@ -10,10 +10,10 @@ use octopii::transfer::{display_path, encode_name};
 use tempfile::TempDir;
 
 use crate::error::Error;
-use crate::node::private_dir;
 use crate::paths::address::names_file;
 use crate::paths::advice;
 use crate::paths::shell::expand_home;
+use crate::private_dir::private_dir;
 
 /// The directory for received files.
 #[derive(Default)]

@@ -35,6 +35,7 @@ static STATE: Mutex<CommandState> = Mutex::new(CommandState::new());
 /// Makes sure that SIGINT and SIGTERM end this process. If the command does not end by itself, the
 /// process exits with `code`.
 pub fn enforce_signals(code: u8) -> io::Result<()> {
+    super::inherited::record();
     EXIT_CODE.get_or_init(|| code);
     // Any other process needs no watchdog until it listens.
     if std::process::id() == 1 { start() } else { Ok(()) }

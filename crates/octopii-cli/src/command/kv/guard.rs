@@ -16,6 +16,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
+use octopii_ssh::internal::command_with_inherited_signals;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, getppid, kill_process, setpgid, wait};
 use rustix::time::{ClockId, clock_gettime};
@@ -72,7 +73,9 @@ pub(super) fn now() -> Duration {
 pub(super) fn command(socket: &str, guarded: &[OsString]) -> Command {
     // This path stays valid if the program was replaced during a long wait.
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("lock-guard").args([FLAG, socket]).args(guarded);
+    let start = command_with_inherited_signals(&guarded[0]);
+    command.arg0("lock-guard").args([FLAG, socket]);
+    command.arg(start.get_program()).args(start.get_args()).args(&guarded[1..]);
     command
 }
 

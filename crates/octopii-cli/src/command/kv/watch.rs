@@ -2,12 +2,13 @@
 
 use std::ffi::OsString;
 use std::pin::pin;
-use std::process::{Command, ExitStatus};
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use octopii::internal::deny_if_revoked;
 use octopii::kv::{KeyRange, KeyWatch, KvChange, WatchError};
 use octopii::{Code, Kv, Status};
+use octopii_ssh::internal::command_with_inherited_signals;
 use octopii_ssh::internal::{StopSignal, listen};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::SignalKind;
@@ -124,7 +125,8 @@ async fn run_once(
     let mut ended = listen(SignalKind::child())?;
     let mut is_stopping = false;
     let mut child =
-        huge_pages::spawn(Command::new(&command[0]).args(&command[1..])).map_err(cannot_run)?;
+        huge_pages::spawn(command_with_inherited_signals(&command[0]).args(&command[1..]))
+            .map_err(cannot_run)?;
     loop {
         tokio::select! {
             biased;

@@ -77,7 +77,7 @@ fn directory_with_a_failed_file_is_unfinished() {
     for policy in ["skip", "refuse"] {
         let scene = scene();
         scene.put("hosts/web1/data/z", noise(1 << 20));
-        let limited = "trap '' XFSZ; ulimit -f 512; exec bin/octopii \"$@\"";
+        let limited = "ulimit -f 512; exec bin/octopii \"$@\"";
         let line = ["-c", limited, "sh", "get", "-e", "sh login", "web1:data", "dst/"];
         let output = scene.home.program("sh", &line).args(["--existing", policy]).output().unwrap();
         failed(&output, 1, "1 entry of the directory failed");
@@ -106,4 +106,33 @@ fn keep_both_warns_of_each_newer_file_that_it_overwrites() {
     let warnings = stderr(&output);
     assert!(warnings.contains("data/a is newer") && warnings.contains("data/b is newer"));
     assert!(warnings.contains("--existing skip") && !warnings.contains("untouched"), "{warnings}");
+}
+
+#[test]
+fn watch_keeps_edits_and_updates_its_own_files() {
+    for policy in ["skip", "refuse"] {
+        let scene = scene();
+        for name in ["edited and removed", "removed", "z"] {
+            scene.put(format!("hosts/web1/data/{name}"), "1");
+        }
+        let line = ["get", "--watch", "--delete", "--existing", policy, "web1:data", "dst/"];
+        let mut watch = Running::spawn(&mut scene.command(&line));
+        while watch.line()["in_step"] != true {}
+
+        for name in ["a", "edited and removed", "new"] {
+            scene.put(format!("dst/data/{name}"), "my edit");
+        }
+        scene.put("hosts/web1/data/a", "a new version");
+        fs::remove_file(scene.path("hosts/web1/data/edited and removed")).unwrap();
+        fs::remove_file(scene.path("hosts/web1/data/removed")).unwrap();
+        for version in ["22", "333"] {
+            scene.put("hosts/web1/data/z", version);
+            eventually_blocking("the update", || scene.text("dst/data/z") == version);
+        }
+        eventually_blocking("the removal", || !scene.path("dst/data/removed").exists());
+
+        for name in ["a", "edited and removed", "new"] {
+            assert_eq!(scene.text(format!("dst/data/{name}")), "my edit", "{policy}: {name}");
+        }
+    }
 }

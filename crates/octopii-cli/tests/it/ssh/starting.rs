@@ -55,7 +55,9 @@ fn the_upload_is_compressed_and_the_next_login_finds_it_without_a_question() {
 fn a_host_without_gzip_gets_the_plain_program() {
     let scene = Scene::for_plain_upload(&["web1"]);
     let upload = objects(&scene.run(&["send", "--json", "site", "web1:"])).remove(0);
-    assert_eq!(upload["sent_bytes"], upload["bytes"]);
+    let cached = format!("hosts/web1/.cache/octopii/{}", upload["sha256"].as_str().unwrap());
+    assert_eq!(upload["sent_bytes"], scene.size(&cached));
+    assert!(scene.size(&cached) < scene.program.size(), "it has its table of sections");
     assert_eq!(scene.text("hosts/web1/site/index.html"), "index");
 }
 

@@ -1,0 +1,132 @@
+//! Passes the questions of several ssh processes to one terminal, one at a time.
+//!
+//! Each ssh gets a symlink to this program as its `SSH_ASKPASS`, and so does the ssh for its jump
+//! host. That *helper* connects to a socket beside the symlink, waits for its turn, and asks the
+//! user. The answer never passes the command.
+//!
+//! ssh takes a helper that fails for an empty password, and sends that to the server. A helper
+//! without an answer therefore ends its ssh.
+
+pub(crate) mod helper;
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::time::timeout;
+
+use super::login::SshHostConfig;
+use crate::private_dir::private_dir;
+
+/// Names in the directory of a login. The program knows by the first that it is the helper.
+const HELPER: &str = "octopii-askpass";
+const SOCKET: &str = "turn";
+const TERMINAL: &str = "terminal";
+
+/// Variable with the askpass program that the user wants in place of the terminal.
+const USERS_PROGRAM: &str = "OCTOPII_USERS_ASKPASS";
+
+/// Time for a helper to restore the terminal.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The directory with the helper of one login. Unless it [listens](Self::listen), the first
+/// question ends the login.
+pub(super) struct AskpassDir(TempDir);
+
+/// A helper with a question.
+pub(super) struct WaitingHelper(UnixStream);
+
+impl AskpassDir {
+    pub(super) fn create() -> io::Result<Self> {
+        let dir = private_dir()?;
+        symlink(own_program()?, dir.path().join(HELPER))?;
+        if let Some(terminal) = terminal_device() {
+            symlink(terminal, dir.path().join(TERMINAL))?;
+        }
+        Ok(Self(dir))
+    }
+
+    pub(super) fn listen(&self) -> io::Result<UnixListener> {
+        UnixListener::bind(self.0.path().join(SOCKET))
+    }
+
+    /// Returns whether ssh must leave the terminal, so that it uses the helper. An old one ignores
+    /// `SSH_ASKPASS_REQUIRE`.
+    pub(super) fn needs_own_session(&self, settings: &SshHostConfig) -> bool {
+        settings.is_old_version && self.0.path().join(TERMINAL).exists()
+    }
+
+    /// Makes `ssh` and the programs below it use the helper.
+    pub(super) fn apply(&self, ssh: &mut Command, settings: &SshHostConfig) {
+        match users_program() {
+            Some(program) => ssh.env(USERS_PROGRAM, program),
+            None => ssh.env_remove(USERS_PROGRAM),
+        };
+        ssh.env("SSH_ASKPASS", self.0.path().join(HELPER));
+        ssh.env("SSH_ASKPASS_REQUIRE", "force");
+        if settings.is_old_version && std::env::var_os("DISPLAY").is_none() {
+            // Without this variable, it starts no askpass program.
+            ssh.env("DISPLAY", "none");
+        }
+    }
+}
+
+impl WaitingHelper {
+    pub(super) async fn accept(listener: &UnixListener) -> io::Result<Self> {
+        Ok(Self(listener.accept().await?.0))
+    }
+
+    /// Gives the helper its turn, and waits until it has ended. Cancel-safe.
+    pub(super) async fn ask(&mut self) {
+        if self.0.write_u8(0).await.is_ok() {
+            self.until_ended().await;
+        }
+    }
+
+    /// Ends the helper, and with it the ssh that has asked.
+    pub(super) async fn cancel(mut self) {
+        if self.0.shutdown().await.is_ok()
+            && timeout(CANCEL_TIMEOUT, self.until_ended()).await.is_err()
+        {
+            tracing::debug!(target: "octopii::ssh::process", "a cancelled question stays open");
+        }
+    }
+
+    /// Cancel-safe.
+    pub(super) async fn until_ended(&mut self) {
+        // The helper writes nothing, so each result means its end.
+        drop(self.0.read_u8().await);
+    }
+}
+
+/// On Linux, the result stays valid if the file is replaced.
+fn own_program() -> io::Result<PathBuf> {
+    match std::fs::canonicalize("/proc/self") {
+        Ok(process) => Ok(process.join("exe")),
+        Err(_) => std::env::current_exe(),
+    }
+}
+
+/// Returns a name of the terminal that also works in another session.
+fn terminal_device() -> Option<PathBuf> {
+    let name = |descriptor| std::fs::read_link(Path::new("/proc/self/fd").join(descriptor)).ok();
+    let is_terminal = |device: &PathBuf| {
+        let device = device.to_string_lossy();
+        device.starts_with("/dev/pts/") || (device.starts_with("/dev/tty") && device != "/dev/tty")
+    };
+    ["0", "1", "2"].into_iter().filter_map(name).find(is_terminal)
+}
+
+/// Returns the askpass program that ssh itself would prefer to the terminal.
+fn users_program() -> Option<OsString> {
+    let has_screen = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|it| std::env::var_os(it).is_some());
+    let requirement = std::env::var("SSH_ASKPASS_REQUIRE").ok()?.to_lowercase();
+    let is_preferred = requirement == "force" || (requirement == "prefer" && has_screen);
+    is_preferred.then(|| std::env::var_os("SSH_ASKPASS").unwrap_or("ssh-askpass".into()))
+}

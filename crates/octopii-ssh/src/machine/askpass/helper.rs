@@ -1,0 +1,190 @@
+//! This program as the `SSH_ASKPASS` of a login.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::process::{ExitCode, Stdio};
+use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{FileType, Mode, OFlags};
+use rustix::process::{Signal, getppid, kill_process};
+use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
+use tokio::io::AsyncReadExt;
+use tokio::net::UnixStream;
+use tokio::process::Command;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+
+use super::{HELPER, SOCKET, TERMINAL, USERS_PROGRAM};
+use crate::released_text::asks_yes_or_no;
+
+/// Interval at which the terminal is read. macOS cannot wait for `/dev/tty`.
+const READ_INTERVAL: Duration = Duration::from_millis(20);
+
+/// ssh reads no longer answer.
+const MAX_ANSWER: usize = 1024;
+
+/// Answers a question of ssh, if this process has been started for that.
+pub fn answer_if_askpass() -> Option<ExitCode> {
+    let mut words = std::env::args_os();
+    let program = words.next()?;
+    let program = Path::new(&program);
+    if program.file_name()? != HELPER {
+        return None;
+    }
+    let dir = program.parent()?;
+    let prompt = words.next().unwrap_or_default();
+
+    let hint = std::env::var_os("SSH_ASKPASS_PROMPT").unwrap_or_default();
+    if hint == "none" {
+        // Such as the request to touch a key. The command shows the messages of a slow login.
+        let written = writeln!(io::stderr(), "{}", prompt.display());
+        return Some(if written.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+    }
+
+    let is_visible = hint == "confirm" || asks_yes_or_no(&prompt.to_string_lossy());
+    let question = SshQuestion { dir, prompt, is_visible };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let answered = runtime.and_then(|runtime| runtime.block_on(question.answer_in_turn()));
+    Some(answered.unwrap_or_else(|error| {
+        give_up(&error);
+        ExitCode::FAILURE
+    }))
+}
+
+struct SshQuestion<'a> {
+    dir: &'a Path,
+    prompt: OsString,
+    /// Whether the terminal shows the answer.
+    is_visible: bool,
+}
+
+impl SshQuestion<'_> {
+    async fn answer_in_turn(&self) -> io::Result<ExitCode> {
+        let mut command = UnixStream::connect(self.dir.join(SOCKET)).await?;
+        command.read_u8().await.map_err(|_| io::ErrorKind::Interrupted)?;
+
+        // The terminal must be restored after each of these.
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut quit = signal(SignalKind::quit())?;
+        tokio::select! {
+            code = self.answer() => return code,
+            _ = command.read_u8() => {}
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            _ = quit.recv() => {}
+        }
+        Err(io::ErrorKind::Interrupted.into())
+    }
+
+    async fn answer(&self) -> io::Result<ExitCode> {
+        if let Some(program) = std::env::var_os(USERS_PROGRAM) {
+            let mut asking = Command::new(program);
+            asking.arg(&self.prompt).stdin(Stdio::null()).kill_on_drop(true);
+            let is_answered = asking.status().await?.success();
+            return Ok(if is_answered { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+        }
+
+        let terminal = TerminalPrompt::open(self.dir, self.is_visible)?;
+        let mut answer = terminal.ask(&self.prompt).await?;
+        if self.is_visible && answer.trim_ascii().is_empty() {
+            // From an askpass program, ssh takes an empty line as consent.
+            answer = b"no\n".to_vec();
+        }
+        io::stdout().write_all(&answer)?;
+        io::stdout().flush()?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// The terminal during a question. Dropping this restores its settings.
+struct TerminalPrompt {
+    device: File,
+    settings: Termios,
+    is_visible: bool,
+}
+
+impl TerminalPrompt {
+    fn open(dir: &Path, is_visible: bool) -> io::Result<Self> {
+        // The own terminal comes first, because `sshpass` gives ssh another one, and answers there.
+        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC | OFlags::NONBLOCK;
+        let open = |path: &Path| rustix::fs::open(path, flags, Mode::empty());
+        let device = open("/dev/tty".as_ref()).or_else(|_| open(&dir.join(TERMINAL)))?;
+
+        let settings = tcgetattr(&device)?;
+        let mut asking = settings.clone();
+        if !is_visible {
+            asking.local_modes.remove(LocalModes::ECHO | LocalModes::ECHONL);
+        }
+        // What the user has typed before the question is no answer to it.
+        tcsetattr(&device, OptionalActions::Flush, &asking)?;
+        Ok(Self { device: device.into(), settings, is_visible })
+    }
+
+    async fn ask(&self, prompt: &OsStr) -> io::Result<Vec<u8>> {
+        let mut unwritten = prompt.as_bytes();
+        while !unwritten.is_empty() {
+            let len = when_ready(|| (&self.device).write(unwritten)).await?;
+            unwritten = &unwritten[len..];
+        }
+
+        let mut answer = Vec::new();
+        let mut byte = [0];
+        while when_ready(|| (&self.device).read(&mut byte)).await? == 1
+            && !b"\r\n".contains(&byte[0])
+        {
+            if answer.len() < MAX_ANSWER {
+                answer.extend(byte);
+            }
+        }
+        answer.push(b'\n');
+        Ok(answer)
+    }
+}
+
+impl Drop for TerminalPrompt {
+    fn drop(&mut self) {
+        // After an error, the terminal is gone.
+        if !self.is_visible {
+            let _ = self.device.write_all(b"\n");
+        }
+        let _ = tcsetattr(&self.device, OptionalActions::Flush, &self.settings);
+    }
+}
+
+async fn when_ready(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
+    loop {
+        match call() {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => sleep(READ_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
+/// Ends the ssh that has asked, before it sends an empty password.
+fn give_up(cause: &io::Error) {
+    if cause.kind() != io::ErrorKind::Interrupted {
+        // The command reads this among the messages of ssh, unless it has ended.
+        let _ = writeln!(io::stderr(), "cannot ask a question of ssh: {cause}");
+    }
+
+    // In this order, the parent is ssh, and no process that has adopted this one.
+    let Some(parent) = getppid() else { return };
+    if is_answer_awaited() {
+        // An error means that it has just ended.
+        let _ = kill_process(parent, Signal::TERM);
+    }
+}
+
+fn is_answer_awaited() -> bool {
+    let answers = io::stdout();
+    let status = rustix::fs::fstat(&answers);
+    let is_pipe = status.is_ok_and(|it| FileType::from_raw_mode(it.st_mode) == FileType::Fifo);
+    let mut polled = [PollFd::new(&answers, PollFlags::OUT)];
+    let is_polled = poll(&mut polled, Some(&Timespec::default())).is_ok();
+    is_pipe && is_polled && polled[0].revents() == PollFlags::OUT
+}

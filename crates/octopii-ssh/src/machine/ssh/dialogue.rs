@@ -1,0 +1,126 @@
+//! The questions of one login, from its start until its command runs.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::net::UnixListener;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::messages::SshMessages;
+use crate::event::{EventCallback, QuestionGuard};
+use crate::machine::askpass::{AskpassDir, WaitingHelper};
+use crate::machine::questions;
+
+/// Longest wait of a question for the terminal. By default, sshd ends a login after two minutes,
+/// and the user needs some of that time.
+const LONGEST_WAIT: Duration = Duration::from_secs(90);
+
+/// Interval at which a login is examined for a question of its own.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Held by the login whose question is on the terminal.
+pub(super) type TerminalTurn = Arc<tokio::sync::Mutex<()>>;
+
+/// What the helpers of a login have done.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct HelperState {
+    /// Whether a question is open, or waits for its turn.
+    pub(super) is_asking: bool,
+    pub(super) has_asked: bool,
+    /// Whether a question has ended the login, because it got no turn.
+    pub(super) has_missed_turn: bool,
+}
+
+/// Passes the questions of a login to the terminal.
+pub(super) struct QuestionRelay {
+    pub(super) dir: AskpassDir,
+    listener: UnixListener,
+}
+
+/// A login that can ask questions.
+pub(super) struct Dialogue {
+    pub(super) pid: u32,
+    pub(super) relay: Option<QuestionRelay>,
+    pub(super) terminal: TerminalTurn,
+    pub(super) helpers: Arc<Mutex<HelperState>>,
+    pub(super) messages: SshMessages,
+    pub(super) events: EventCallback,
+}
+
+impl QuestionRelay {
+    pub(super) fn open() -> io::Result<Self> {
+        let dir = AskpassDir::create()?;
+        let listener = dir.listen()?;
+        Ok(Self { dir, listener })
+    }
+}
+
+impl Dialogue {
+    /// Runs until the sender of `end` is dropped. Then withdraws an open question.
+    pub(super) async fn run(self, end: oneshot::Receiver<()>) {
+        let mut helper = None;
+        tokio::select! {
+            _ = end => {}
+            () = self.report_own_questions() => {}
+            Err(e) = self.relay_questions(&mut helper) => {
+                tracing::debug!(target: "octopii::ssh::process", "cannot take a question: {e}");
+            }
+        }
+
+        if let Some(helper) = helper {
+            helper.cancel().await;
+        }
+        self.helpers.lock().is_asking = false;
+        self.messages.set_question(None);
+    }
+
+    /// ssh without a relay, a proxy command or another program opens the terminal itself.
+    async fn report_own_questions(&self) {
+        loop {
+            sleep(LOOK_INTERVAL).await;
+            if self.helpers.lock().is_asking {
+                self.messages.set_question(None);
+                continue;
+            }
+            let is_open = questions::is_open(self.pid).unwrap_or(false);
+            self.messages.set_question(is_open.then(|| QuestionGuard::begin(&self.events)));
+        }
+    }
+
+    async fn relay_questions(&self, current: &mut Option<WaitingHelper>) -> io::Result<()> {
+        let Some(relay) = &self.relay else { return Ok(()) };
+        loop {
+            let helper = current.insert(WaitingHelper::accept(&relay.listener).await?);
+            *self.helpers.lock() =
+                HelperState { is_asking: true, has_asked: true, has_missed_turn: false };
+            self.messages.set_question(None);
+
+            if self.ask_in_turn(helper).await.is_err() {
+                self.helpers.lock().has_missed_turn = true;
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            *current = None;
+            self.helpers.lock().is_asking = false;
+        }
+    }
+
+    /// Returns when the helper has ended. Fails if the question gets no turn in time.
+    async fn ask_in_turn(
+        &self,
+        helper: &mut WaitingHelper,
+    ) -> Result<(), tokio::time::error::Elapsed> {
+        let _turn = tokio::select! {
+            turn = timeout(LONGEST_WAIT, self.terminal.lock()) => turn?,
+            () = helper.until_ended() => return Ok(()),
+        };
+
+        // They can explain the question.
+        self.messages.show(true);
+        let _question = QuestionGuard::begin(&self.events);
+        helper.ask().await;
+        Ok(())
+    }
+}
