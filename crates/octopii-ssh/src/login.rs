@@ -385,22 +385,21 @@ impl LoginManager {
         settings: &SshHostConfig,
     ) -> Result<(Box<dyn LoginProcess>, ScriptStreams, ScriptStep), Error> {
         let line = &[command.to_owned()];
-        let FailedLogin { failure, exit } = match self.attempt_in_crowd(login, line, settings).await
-        {
+        let mut outcome = self.attempt_in_crowd(login, line, settings).await;
+        while outcome.as_ref().is_err_and(FailedLogin::has_missed_turn) {
+            let _alone = self.repeated_question.lock().await;
+            self.program.until_terminal_is_free().await;
+            outcome = self.attempt_in_crowd(login, line, settings).await;
+        }
+        let FailedLogin { failure, exit } = match outcome {
             Ok(started) => return Ok(started),
             Err(failed) => failed,
         };
 
-        let second = match exit {
-            Some(exit) if exit.has_missed_turn => {
-                let _alone = self.repeated_question.lock().await;
-                self.attempt_in_crowd(login, line, settings).await
-            }
-            Some(exit) if !is_openssh(&self.options.line) && exit.may_lack_shell() => {
-                self.attempt_in_crowd(login, &bootstrap::as_words(command), settings).await
-            }
-            _ => return Err(failure),
-        };
+        if is_openssh(&self.options.line) || !exit.is_some_and(|exit| exit.may_lack_shell()) {
+            return Err(failure);
+        }
+        let second = self.attempt_in_crowd(login, &bootstrap::as_words(command), settings).await;
         second.map_err(|second| match second.exit.as_ref().and_then(LoginExit::code) {
             Some(bootstrap::JOINED) => failure,
             _ => second.failure,
@@ -432,7 +431,7 @@ impl LoginManager {
                 Some(DropEvidence::NoOtherCause) => MAX_SUSPECTED_DROPS,
                 Some(DropEvidence::None) | None => 0,
             };
-            if drops >= max_drops || !queued.record_drop() {
+            if drops >= max_drops || !queued.record_drop().await {
                 return Err(failed);
             }
             drops += 1;
@@ -536,6 +535,12 @@ impl LoginManager {
             _ => ErrorKind::Unreachable,
         };
         Err(Error::new(kind, format!("{login} has not answered within the --timeout")))
+    }
+}
+
+impl FailedLogin {
+    fn has_missed_turn(&self) -> bool {
+        self.exit.as_ref().is_some_and(|exit| exit.has_missed_turn)
     }
 }
 

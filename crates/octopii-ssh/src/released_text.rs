@@ -14,15 +14,19 @@ pub(crate) fn is_refused_login(messages: &str) -> bool {
     WORDS.iter().any(|words| messages.contains(words))
 }
 
-/// Returns whether OpenSSH reports that the server to which it has connected has closed the
-/// connection.
+/// Returns whether OpenSSH reports that a server has reset the connection before its first line.
 pub(crate) fn is_dropped_connection(line: &str) -> bool {
-    let has_address = line.starts_with("Connection ") && !line.contains("UNKNOWN");
-    is_closed_connection(line) && (has_address || line.ends_with("Connection reset by peer"))
+    line.ends_with("_exchange_identification: read: Connection reset by peer")
 }
 
-/// Returns whether OpenSSH reports that a connection has closed. Behind a jump host, it does so
-/// after any failure there.
+/// Returns whether OpenSSH reports that it has not got through to a host.
+pub(crate) fn is_unreached_host(messages: &str) -> bool {
+    const WORDS: [&str; 3] = ["Could not resolve", "connect to host", "stdio forwarding failed"];
+    WORDS.iter().any(|words| messages.contains(words))
+}
+
+/// Returns whether OpenSSH reports that a connection has closed. It does so also after any failure
+/// at a jump host, and if PAM refuses the account.
 pub(crate) fn is_closed_connection(line: &str) -> bool {
     line.starts_with("Connection closed by ")
         || line.starts_with("Connection reset by ")

@@ -24,13 +24,6 @@ pub(crate) const KEPT: &str = "differs from its source in size or time, and was 
 pub(crate) const NOT_PRUNED: &str =
     "nothing is deleted from an existing directory under `--existing skip` or `refuse`";
 
-/// The receiver's warning about a symlink that a file or a directory replaces, behind its name.
-pub(crate) const REPLACED_LINK: &str =
-    "was a symlink at the destination: the copy replaces the symlink, and not its target";
-
-/// The start of the receiver's warning about a replaced file, behind its name.
-pub(crate) const NEW_OWNER: &str = "the copy changes its owner and group";
-
 /// The start of the refusal of a receiver without a free slot. A directory that another transfer
 /// has locked has the same code.
 pub(crate) const AT_LIMIT: &str = "the receiver is at its limit of";
@@ -60,9 +53,9 @@ pub fn is_sender_warning(message: &str) -> bool {
     message == MIXED || message == OWN_COPY || message.starts_with(RESERVED)
 }
 
-/// Returns whether the message of an entry is a warning about what becomes of an existing entry.
+/// Returns whether the message of an entry is a warning about the policy for existing names.
 pub(crate) fn is_policy_warning(message: &str) -> bool {
-    [KEPT, NOT_PRUNED, REPLACED_LINK, NEW_OWNER].iter().any(|start| message.starts_with(start))
+    message.starts_with(KEPT) || message == NOT_PRUNED
 }
 
 /// Returns whether a large file has failed because a healthy disk refuses it. The sender of a

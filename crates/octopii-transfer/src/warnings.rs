@@ -4,14 +4,13 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use octopii_vfs::{Attributes, EntryKind, Status, Timestamp, Vfs, VfsDir, VfsFile};
 use parking_lot::Mutex;
 use rustix::process::{getegid, geteuid};
 
 use crate::protocol::framing::{MAX_MESSAGE, cut};
-use crate::released_text::NEW_OWNER;
 use crate::{EntryError, FailedEntry, FailureReason, display_path};
 
 /// Maximum number of warnings for one transfer.
@@ -20,7 +19,7 @@ pub(crate) const MAX_WARNINGS: usize = 64;
 /// Maximum number of these that name a single entry, although others can have the same cause.
 const MAX_NAMED: usize = 24;
 
-/// Maximum number of lines of advice for one transfer.
+/// Maximum number of lines of advice that the sender of one transfer gets.
 pub(crate) const MAX_ADVICE: usize = 3;
 
 /// The numeric ids of a user and a group.
@@ -37,6 +36,16 @@ pub(crate) struct Warnings {
     has_lost_acl: AtomicBool,
     /// These lines, until the sender gets them.
     advice: Mutex<Vec<String>>,
+    advice_count: AtomicUsize,
+    /// The text for the first entry with each loss, and the number of the others.
+    losses: Mutex<BTreeMap<Loss, (String, u64)>>,
+}
+
+/// What a copy destroys beside the old content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Loss {
+    Symlink,
+    Owner,
 }
 
 #[derive(Debug)]
@@ -104,7 +113,7 @@ impl Warnings {
                 None => expected_owner(&dir.status(Path::new("")).ok()?),
             };
             // The sender gets the advice too, and need not learn the directory.
-            Some(format!("{}: {}", display_path(name), describe_new_owner(old.owner?, new)?))
+            Some(format!("{} {}", display_path(name), describe_new_owner(old.owner?, new)?))
         };
         if let Some(text) = describe() {
             self.advise(text);
@@ -122,10 +131,29 @@ impl Warnings {
         }
     }
 
-    /// Logs one of at most [`MAX_ADVICE`] lines, which the sender gets too.
+    /// Counts an entry with this `loss`. One line of advice for all of them follows at the end of
+    /// the transfer. It is not in the report, whose warnings a program can take for failures.
+    pub(crate) fn add_loss(&self, loss: Loss, path: &Path, description: &str) {
+        let first = || (format!("{} {description}", display_path(path)), 0);
+        self.losses.lock().entry(loss).and_modify(|(_, others)| *others += 1).or_insert_with(first);
+    }
+
+    fn advise_of_losses(&self) {
+        let losses = std::mem::take(&mut *self.losses.lock());
+        for (first, others) in losses.into_values() {
+            self.advise(match others {
+                0 => first,
+                _ => format!("{first}; the same applies to {others} more"),
+            });
+        }
+    }
+
+    /// Logs a line. The sender gets the first [`MAX_ADVICE`] too.
     pub(crate) fn advise(&self, text: String) {
         tracing::warn!(target: "octopii::advice", "{text}");
-        self.advice.lock().push(cut(&text, MAX_MESSAGE).to_owned());
+        if self.advice_count.fetch_add(1, Ordering::Relaxed) < MAX_ADVICE {
+            self.advice.lock().push(cut(&text, MAX_MESSAGE).to_owned());
+        }
     }
 
     /// Returns the advice that the sender does not have yet.
@@ -183,6 +211,7 @@ impl Warnings {
 
     /// Returns the warnings for the report, with paths inside the directory `root`.
     pub(crate) fn take(&self, root: &Path) -> Vec<FailedEntry> {
+        self.advise_of_losses();
         let warning = |(cause, AffectedEntries { first, others }): (String, AffectedEntries)| {
             let message = if others == 0 {
                 cause
@@ -195,6 +224,13 @@ impl Warnings {
         let named = std::mem::take(&mut *self.named.lock());
         let shared = std::mem::take(&mut *self.causes.lock());
         named.into_iter().chain(shared).map(warning).collect()
+    }
+}
+
+/// A transfer that fails has no report.
+impl Drop for Warnings {
+    fn drop(&mut self) {
+        self.advise_of_losses();
     }
 }
 
@@ -217,11 +253,30 @@ pub(crate) fn expected_owner(dir: &Status) -> Owner {
 /// Returns the warning for a file that a file of another owner or group replaces.
 pub(crate) fn describe_new_owner(old: Owner, new: Owner) -> Option<String> {
     let [from, to] = [old, new].map(|(user, group)| format!("{user}:{group}"));
-    (old != new).then(|| format!("{NEW_OWNER} from {from} to {to}; chown restores them"))
+    (old != new).then(|| {
+        format!("had the owner and group {from}, and its copy gets {to}: chown can undo that")
+    })
 }
 
 /// Returns whether the error means that the file system, or this user, cannot store an attribute.
 pub(crate) fn is_refusal(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
     matches!(error.kind(), PermissionDenied | Unsupported | InvalidInput)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A sender fails the transfer if it gets more.
+    #[test]
+    fn sender_gets_a_limited_number_of_lines_in_all() {
+        let warnings = Warnings::default();
+        let mut sent = 0;
+        for _ in 0..2 * MAX_ADVICE {
+            warnings.advise("text".to_owned());
+            sent += warnings.take_advice().len();
+        }
+        assert_eq!(sent, MAX_ADVICE);
+    }
 }

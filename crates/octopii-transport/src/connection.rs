@@ -521,6 +521,12 @@ impl Connection {
         }
     }
 
+    /// Returns the number of datagrams that have arrived.
+    #[doc(hidden)]
+    pub fn datagrams_received(&self) -> u64 {
+        self.inner.stats().udp_rx.datagrams
+    }
+
     /// Returns the figures of QUIC. Their bytes include those of bulk connections.
     pub(crate) fn all_stats(&self) -> quinn::ConnectionStats {
         let mut stats = self.inner.stats();

@@ -1,13 +1,12 @@
 //! Lists names on a host for the Tab key. That needs only a shell there, so nothing is uploaded.
 
+mod pauses;
+
 use std::ffi::OsString;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii::identity::state_dir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -15,19 +14,13 @@ use crate::event::EventCallback;
 use crate::machine::login::{
     LoginCommand, LoginOptions, LoginProgram, LoginStreams, QuestionRoute,
 };
-use crate::machine::ssh::{SshCommand, is_openssh};
+use crate::machine::ssh::SshCommand;
 use crate::paths::address::HostPath;
 use crate::protocol::message::MARKER;
+use crate::released_text::is_unreached_host;
 
 /// The user's shell is blocked meanwhile. This limit permits a login over a satellite.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Time after a failed login in which Tab opens no connection to that host. sshd shuts a client out
-/// after a few failures in a row, and people press the key again if nothing happens.
-const PAUSE: Duration = Duration::from_secs(60);
-
-/// File in the state directory that names the host of the latest failed login.
-const FAILURE_FILE: &str = "failed-completion";
 
 /// Maximum length of the answer, in bytes.
 const MAX_ANSWER: u64 = 4 << 20;
@@ -50,23 +43,23 @@ const SCRIPT: &str = r#"
 /// Logs in with `program`, and lets ssh ask no question.
 pub async fn complete_path(program: OsString, typed: &HostPath) -> io::Result<Vec<String>> {
     let login = typed.login();
-    let mut line = program;
-    let is_paused = has_failed_recently(&login);
-    if is_paused && is_openssh(&line) {
-        // A shared connection still works.
-        line.push(" -oProxyCommand=false");
+    let program =
+        SshCommand::new(LoginOptions { line: program, may_forward: false, connect_timeout: None });
+    let settings = program.settings(&login).unwrap_or_default();
+    let server = settings.proxy.as_deref().or(settings.is_direct.then_some(&login));
+    if server.is_some_and(pauses::is_paused) && !program.has_shared_connection(&login) {
+        return Err(io::Error::other("a login there has just failed"));
     }
 
-    let program = SshCommand::new(LoginOptions { line, may_forward: false, connect_timeout: None });
     let silent: EventCallback = Arc::new(|_| {});
     let command = LoginCommand {
         login: &login,
         words: &["/bin/sh".to_owned()],
         questions: QuestionRoute::Refused,
-        settings: &program.settings(&login).unwrap_or_default(),
+        settings: &settings,
         events: &silent,
     };
-    let LoginStreams { mut stdin, stdout, process: _process } = program.start(command)?;
+    let LoginStreams { mut stdin, stdout, process } = program.start(command)?;
 
     // On standard input, the path does not pass the login shell.
     let path = typed.path.to_string_lossy().replace('\'', r"'\''");
@@ -77,8 +70,13 @@ pub async fn complete_path(program: OsString, typed: &HostPath) -> io::Result<Ve
         stdout.take(MAX_ANSWER).read_to_end(&mut answer).await
     };
     let answered = timeout(LIST_TIMEOUT, asking).await;
-    if answer.is_empty() && !is_paused {
-        write_failure(&login)?;
+    if answer.is_empty()
+        && let Some(server) = server
+    {
+        let has_ended = answered.is_ok();
+        if !(has_ended && is_unreached_host(&process.end().await.messages)) {
+            pauses::begin(server)?;
+        }
     }
     if answered?? as u64 == MAX_ANSWER {
         // The shell would complete to the common beginning of only some names.
@@ -89,23 +87,4 @@ pub async fn complete_path(program: OsString, typed: &HostPath) -> io::Result<Ve
     let _unfinished = fields.next_back();
     let rests = fields.skip_while(|field| *field != MARKER.as_bytes()).skip(1);
     Ok(rests.filter_map(|rest| String::from_utf8(rest.to_vec()).ok()).collect())
-}
-
-fn failure_file() -> io::Result<PathBuf> {
-    Ok(state_dir().map_err(io::Error::other)?.join(FAILURE_FILE))
-}
-
-fn write_failure(login: &str) -> io::Result<()> {
-    let file = failure_file()?;
-    if let Some(dir) = file.parent() {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    }
-    std::fs::write(file, login)
-}
-
-fn has_failed_recently(login: &str) -> bool {
-    let Ok(file) = failure_file() else { return false };
-    let written = file.metadata().and_then(|status| status.modified());
-    let is_recent = written.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < PAUSE));
-    is_recent && std::fs::read_to_string(file).is_ok_and(|failed| failed == login)
 }

@@ -45,6 +45,7 @@ struct QueueState {
     /// Number of logins in progress, with or without a place, and number of those that have begun.
     running: usize,
     begun: u64,
+    has_success: bool,
     /// Value of `begun` when the places were last halved.
     reduced_at: u64,
 }
@@ -97,6 +98,7 @@ impl LoginQueue {
             taken_places: 0,
             running: 0,
             begun: 0,
+            has_success: false,
             reduced_at: 0,
         };
         Self { head: tokio::sync::Mutex::default(), state: watch::Sender::new(state) }
@@ -110,44 +112,52 @@ impl QueueState {
 }
 
 impl QueuedLogin {
-    /// Gives the place up after the turn, which does not run during a question.
+    /// Gives the place up after the turn. A question takes it back, until the answer.
     pub(super) async fn keep_place(&mut self, process: &dyn LoginProcess) -> Infallible {
         let mut silence = Duration::ZERO;
-        while silence < self.queue.state.borrow().turn {
+        loop {
             silence += tick().await;
             if process.has_asked() && process.question() == Question::Open {
                 silence = Duration::ZERO;
                 self.queue.state.send_modify(|state| state.expects_question = true);
             }
-        }
 
-        self.has_place = false;
-        self.queue.state.send_modify(|state| {
-            state.taken_places -= 1;
-            state.expects_question = process.has_asked();
-        });
-        std::future::pending().await
+            let has_place = silence < self.queue.state.borrow().turn;
+            if std::mem::replace(&mut self.has_place, has_place) != has_place {
+                let change = if has_place { 1 } else { -1 };
+                self.queue.state.send_modify(|state| {
+                    state.taken_places = state.taken_places.saturating_add_signed(change);
+                });
+            }
+        }
     }
 
     pub(super) fn record_success(self, has_asked: bool) {
         self.queue.state.send_modify(|state| {
-            state.places = MAX_PLACES.min(state.places + 1);
+            state.has_success = true;
             state.expects_question = has_asked;
         });
     }
 
-    /// Records that the server has dropped this login. Returns whether the other logins can be the
-    /// cause, so that a repetition can succeed.
-    pub(super) fn record_drop(self) -> bool {
-        let was_alone = !self.began_beside_others && self.queue.state.borrow().begun == self.number;
-        self.queue.state.send_modify(|state| {
+    /// Records that the server seems to have dropped this login. Returns whether the other logins
+    /// can be the cause. If none of them succeeds, the server refuses the user instead.
+    pub(super) async fn record_drop(self) -> bool {
+        let queue = Arc::clone(&self.queue);
+        if !self.began_beside_others && queue.state.borrow().begun == self.number {
+            return false;
+        }
+        queue.state.send_modify(|state| {
             if self.number > state.reduced_at {
                 state.reduced_at = state.begun;
                 state.places = state.places.div_ceil(2);
                 state.turn = LONGEST_TURN.min(2 * state.turn);
             }
         });
-        !was_alone
+        drop(self);
+
+        let mut changes = queue.state.subscribe();
+        let decided = changes.wait_for(|state| state.has_success || state.running == 0).await;
+        decided.is_ok_and(|state| state.has_success)
     }
 }
 
@@ -236,17 +246,30 @@ mod tests {
         let asking = Login { seconds: 20, asks: true };
         assert_eq!(last_start(queues(), behind_jump_host, asking).await, 16 * 20);
         assert_eq!(last_start(queues(), behind_jump_host, silent(1)).await, 2);
-        assert_eq!(last_start(queues(), behind_jump_host, silent(130)).await, 6, "dead hosts");
+
+        // A slow jump host can still ask. The first login that passes it shows that it does not.
+        assert_eq!(last_start(queues(), behind_jump_host, silent(5)).await, 8);
     }
 
     #[tokio::test(start_paused = true)]
     async fn drops_of_one_crowd_halve_the_places_once() {
         let queues = LoginQueues::new(false);
         let host = SshHostConfig::default();
-        assert!(!LoginQueues::new(false).enter(&host).await.record_drop(), "it was alone");
+        let mut crowd = join_all((0..MAX_PLACES).map(|_| queues.enter(&host))).await;
+        crowd.remove(0).record_success(false);
+        let may_repeat = join_all(crowd.into_iter().map(QueuedLogin::record_drop)).await;
+        assert_eq!(may_repeat, [true; MAX_PLACES - 1]);
 
-        let crowd = join_all((0..MAX_PLACES).map(|_| queues.enter(&host))).await;
-        assert!(crowd.into_iter().all(QueuedLogin::record_drop));
+        assert!(!queues.enter(&host).await.record_drop().await, "it was alone");
         assert_eq!(last_start(queues, behind_jump_host, silent(130)).await, 4 * 6);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn server_that_closes_every_login_gets_no_repetition() {
+        let queues = LoginQueues::new(false);
+        let host = SshHostConfig::default();
+        let crowd = join_all((0..MAX_PLACES).map(|_| queues.enter(&host))).await;
+        let may_repeat = join_all(crowd.into_iter().map(QueuedLogin::record_drop)).await;
+        assert_eq!(may_repeat, [false; MAX_PLACES]);
     }
 }

@@ -21,6 +21,11 @@ pub trait LoginProgram: Send + Sync {
     /// Returns what the program knows about `[user@]host`. Connects to nothing. Blocks.
     fn settings(&self, login: &str) -> Option<SshHostConfig>;
 
+    /// Waits until the questions that are open or waiting now have had their turn.
+    fn until_terminal_is_free(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     /// Waits until the dropped logins have ended.
     fn until_stopped(&self) -> BoxFuture<'_, ()>;
 }
@@ -111,6 +116,8 @@ pub struct SshHostConfig {
     pub persists: bool,
     /// Whether ssh itself connects to the host, without a jump host or a proxy command.
     pub is_direct: bool,
+    /// The jump host or the proxy command.
+    pub proxy: Option<String>,
     /// The user's `ConnectTimeout`.
     pub connect_timeout: Option<Duration>,
     /// Whether the program is OpenSSH 8.4 or older.
@@ -124,7 +131,7 @@ pub struct LoginExit {
     /// `None` if the program has not ended in time.
     pub(crate) status: Option<ExitStatus>,
     /// Its last messages, on one line.
-    pub(super) messages: String,
+    pub(crate) messages: String,
     /// The numbers of entries that the host has removed, by the position of their permit.
     pub(crate) removed: BTreeMap<u32, u64>,
     pub(crate) drop_evidence: DropEvidence,

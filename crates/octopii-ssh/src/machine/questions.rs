@@ -22,17 +22,26 @@ pub(super) fn can_reach_person() -> bool {
 /// Returns whether the process `login`, or one below it, is asking the user. It is if it has opened
 /// the terminal, or is an askpass program. Fails without `/proc`, and behind sudo.
 pub(super) fn is_open(login: u32) -> io::Result<bool> {
-    let mut todo = vec![login.to_string()];
-    for examined in 0..MAX_PROCESSES {
-        let Some(pid) = todo.pop() else { return Ok(false) };
-        let process = Path::new("/proc").join(&pid);
-        let is_below = examined > 0;
-        if has_opened_terminal(&process)? || (is_below && is_askpass(&process)?) {
+    for pid in process_tree(login)? {
+        let process = Path::new("/proc").join(pid.to_string());
+        if has_opened_terminal(&process)? || (pid != login && is_askpass(&process)?) {
             return Ok(true);
         }
+    }
+    Ok(false)
+}
 
-        let children = fs::read_to_string(process.join("task").join(pid).join("children"))?;
-        todo.extend(children.split_whitespace().map(str::to_owned));
+/// Returns the process `login`, and then all processes below it.
+pub(super) fn process_tree(login: u32) -> io::Result<Vec<u32>> {
+    let mut found = vec![login];
+    for examined in 0..MAX_PROCESSES {
+        let Some(pid) = found.get(examined) else { return Ok(found) };
+        match fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")) {
+            Ok(children) => found.extend(children.split_whitespace().flat_map(str::parse::<u32>)),
+            // It has just ended.
+            Err(e) if examined > 0 && e.kind() == io::ErrorKind::NotFound => {}
+            Err(e) => return Err(e),
+        }
     }
     Err(io::Error::other("the login has too many processes"))
 }

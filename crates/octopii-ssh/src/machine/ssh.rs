@@ -69,6 +69,7 @@ struct SshProcess {
     questions: QuestionRoute,
     is_openssh: bool,
     prints_errors: bool,
+    is_logged_in: bool,
     running: watch::Receiver<()>,
     runtime: Handle,
     /// Another handle of its standard output. `None` once the host has ended the session.
@@ -132,6 +133,7 @@ impl LoginProgram for SshCommand {
             questions,
             is_openssh: is_openssh(&self.options.line),
             prints_errors: settings.prints_errors,
+            is_logged_in: false,
             running: self.running.subscribe(),
             runtime: Handle::current(),
             output: Some(stdout.as_fd().try_clone_to_owned()?),
@@ -154,6 +156,10 @@ impl LoginProgram for SshCommand {
         })
     }
 
+    fn until_terminal_is_free(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { drop(self.terminal.lock().await) })
+    }
+
     fn settings(&self, login: &str) -> Option<SshHostConfig> {
         if !is_openssh(&self.options.line) {
             return None;
@@ -167,6 +173,13 @@ impl LoginProgram for SshCommand {
 impl SshCommand {
     pub(crate) fn new(options: LoginOptions) -> Self {
         Self { options, running: watch::Sender::default(), terminal: TerminalTurn::default() }
+    }
+
+    /// Returns whether OpenSSH has a running connection that it would share. Blocks.
+    pub(crate) fn has_shared_connection(&self, login: &str) -> bool {
+        let mut ssh = self.command(false);
+        let checked = ssh.args(["-O", "check", login]).stdin(Stdio::null()).output();
+        checked.is_ok_and(|output| output.status.success())
     }
 
     fn command(&self, has_own_session: bool) -> std::process::Command {
@@ -228,13 +241,14 @@ impl SshHostConfig {
         let connect_seconds = value("connecttimeout ").and_then(|time| time.parse().ok());
         // This misses a jump host behind a forwarded port, or behind a shared connection that was
         // opened with other options. The host then sends its hole-punching packets to that host.
-        let has_proxy = ["proxyjump ", "proxycommand "]
+        let proxy = ["proxyjump ", "proxycommand "]
             .into_iter()
-            .any(|key| value(key).is_some_and(|proxy| proxy != "none"));
+            .find_map(|key| value(key).filter(|proxy| *proxy != "none"));
         Self {
             host_name: host_name.map(str::to_owned),
             persists: value("controlpersist ").is_some_and(|time| time != "no"),
-            is_direct: host_name.is_some() && !has_proxy,
+            is_direct: host_name.is_some() && proxy.is_none(),
+            proxy: proxy.map(str::to_owned),
             connect_timeout: connect_seconds.map(Duration::from_secs),
             // OpenSSH 8.5 has renamed this setting.
             is_old_version: value("pubkeyacceptedkeytypes ").is_some(),
@@ -249,6 +263,7 @@ impl LoginProcess for SshProcess {
     }
 
     fn note_logged_in(&mut self) {
+        self.is_logged_in = true;
         self.dialogue = None;
         self.messages.clear();
     }
@@ -334,15 +349,15 @@ impl Drop for SshProcess {
             return;
         }
         let Some(mut child) = self.child.take() else { return };
-        let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) else {
-            return;
-        };
+        let Some(pid) = child.id() else { return };
 
-        // Unlike SIGKILL, this lets ssh restore the terminal during a question.
-        if let Err(e) = kill_process(pid, Signal::TERM) {
-            tracing::debug!(target: "octopii::ssh::process", "cannot stop ssh: {e}");
-            return;
+        // The ssh for a jump host would go on, find no askpass program, and send an empty password.
+        let has_helper = self.questions != QuestionRoute::Direct && !self.is_logged_in;
+        let processes = has_helper.then(|| questions::process_tree(pid).ok()).flatten();
+        for pid in processes.unwrap_or_else(|| vec![pid]) {
+            terminate(pid);
         }
+
         let running = self.running.clone();
         self.runtime.spawn(async move {
             if let Err(e) = child.wait().await {
@@ -350,6 +365,14 @@ impl Drop for SshProcess {
             }
             drop(running);
         });
+    }
+}
+
+/// Unlike SIGKILL, this lets ssh restore the terminal during a question.
+fn terminate(pid: u32) {
+    let Some(pid) = pid.try_into().ok().and_then(Pid::from_raw) else { return };
+    if let Err(e) = kill_process(pid, Signal::TERM) {
+        tracing::debug!(target: "octopii::ssh::process", "cannot stop ssh: {e}");
     }
 }
 

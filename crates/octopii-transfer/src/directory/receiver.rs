@@ -23,6 +23,7 @@ pub(crate) mod manifest;
 pub(crate) mod metadata;
 mod moved;
 pub(crate) mod policy;
+mod publisher;
 pub(crate) mod read_only_dir;
 pub(crate) mod requested;
 pub(crate) mod rules;

@@ -15,6 +15,9 @@ use crate::{Backoff, Executor, Identity, IssuedCertificate, NodeKey, Transport};
 /// Pauses between the requests to a busy issuer.
 const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
+/// Their pauses add up to a few seconds.
+const REFUSALS_BEFORE_NOTICE: u32 = 8;
+
 /// Time for all requests to a busy issuer, as a multiple of the time for one.
 const BUSY_LIMITS: u32 = 12;
 
@@ -117,6 +120,9 @@ async fn request_while_busy(
             answer => return answer,
         }
         refusals += 1;
+        if refusals == REFUSALS_BEFORE_NOTICE {
+            tracing::warn!(target: "octopii::advice", "{to} refuses connections for now; trying again");
+        }
         sleep(BUSY_BACKOFF.jittered(refusals)).await;
     }
 }

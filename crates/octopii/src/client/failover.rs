@@ -35,6 +35,10 @@ const ASK_NEXT: Duration = Duration::from_millis(500);
 /// With this many bytes in that time, an answer is arriving. Further ones would only share its link.
 const ARRIVING: u64 = 2 << 10;
 
+/// Bytes of each datagram that do not count for that. A node without a quorum still acknowledges
+/// and refuses the other requests of a busy client.
+const SHORT_DATAGRAM: u64 = 400;
+
 /// Time after which the client checks that the node with its command still reaches a quorum.
 const CHECK_QUORUM: Duration = Duration::from_millis(250);
 
@@ -201,9 +205,13 @@ impl Client {
     /// Waits until a node has sent next to nothing for [`ASK_NEXT`].
     async fn wait_for_silence(&self, node: &Connection) {
         loop {
-            let before = node.stats().bytes_received;
+            let bytes_before = node.stats().bytes_received;
+            let datagrams_before = node.datagrams_received();
             self.endpoint.executor().sleep(ASK_NEXT).await;
-            if node.stats().bytes_received < before + ARRIVING {
+
+            let bytes = node.stats().bytes_received - bytes_before;
+            let datagrams = node.datagrams_received() - datagrams_before;
+            if bytes < ARRIVING + datagrams * SHORT_DATAGRAM {
                 return;
             }
         }

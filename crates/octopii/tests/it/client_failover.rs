@@ -200,6 +200,23 @@ async fn an_answer_that_arrives_slowly_is_not_requested_again() {
     assert_eq!(nodes[0].asked() + nodes[1].asked(), 1);
 }
 
+#[simulated]
+async fn other_requests_of_a_busy_client_do_not_delay_its_failover() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let node = |id, answer| FixedAnswerNode::new(&authority, (id, PeerRole::Member), answer);
+    let nodes = [node(1, None), node(2, Some(Ok(Bytes::new())))];
+    let client = client(&authority, &[&nodes[0], &nodes[1]]);
+
+    let read = async |n: u64| {
+        tokio::time::sleep(Duration::from_millis(3 * n)).await;
+        let begun = tokio::time::Instant::now();
+        client.query("x".into()).await.unwrap();
+        begun.elapsed()
+    };
+    let times = futures_util::future::join_all((0..1000).map(read)).await;
+    assert!(times[0] < Duration::from_secs(1), "{:?}", times[0]);
+}
+
 /// The first node holds the request and does not answer. The next one returns that it has not made
 /// the change.
 #[simulated]

@@ -2,9 +2,9 @@
 
 use super::*;
 
-const HOSTS: [&str; 2] = ["web1", "web2"];
+const HOSTS: [&str; 3] = ["web1", "web2", "healthy"];
 
-/// Sends a file through an ssh whose first `failures` logins to each host print `message` and fail.
+/// Sends a file through an ssh whose first `failures` logins to two hosts print `message` and fail.
 /// Returns the output, and the number of logins to the first host.
 fn send(log_level: &str, message: &str, failures: u32) -> (Output, usize) {
     let scene = Scene::new(&HOSTS);
@@ -13,7 +13,7 @@ fn send(log_level: &str, message: &str, failures: u32) -> (Output, usize) {
         r#"[ "$1" != -G ] || exec printf 'proxyjump gate\nloglevel {log_level}\n'
         while [ $# -gt 2 ]; do shift; done
         echo >>tries-$1; n=$(wc -l <tries-$1)
-        [ $n -le {failures} ] || exec sh login "$@"
+        [ $n -le {failures} ] && [ $1 != healthy ] || exec sh login "$@"
         touch begun-$1-$n
         until [ -e begun-web1-$n ] && [ -e begun-web2-$n ]; do sleep 0.02; done
         printf '{message}' >&2; exit 255"#
@@ -21,7 +21,8 @@ fn send(log_level: &str, message: &str, failures: u32) -> (Output, usize) {
     scene.put_program("bin/ssh", &script);
 
     // Without a terminal, the first login does not run alone.
-    let words = ["-w", "bin/octopii", "send", "-e", "bin/ssh", "site", "web1:", "web2:"];
+    let words =
+        ["-w", "bin/octopii", "send", "-e", "bin/ssh", "site", "web1:", "web2:", "healthy:"];
     let output = scene.home.program("setsid", &words).stdin(Stdio::null()).output().unwrap();
     (output, scene.text("tries-web1").len())
 }
@@ -47,7 +48,7 @@ fn login_that_fails_for_another_cause_is_not_repeated() {
         ("SILENT", String::new()),
     ] {
         let (output, logins) = send(log_level, &message, 100);
-        failed(&output, 4, "no host could be reached");
+        failed(&output, 1, "2 of 3 hosts");
         assert_eq!(logins, 1, "{message}");
     }
 }
@@ -55,6 +56,6 @@ fn login_that_fails_for_another_cause_is_not_repeated() {
 #[test]
 fn unexplained_failure_is_repeated_too_rarely_for_a_penalty() {
     let (output, logins) = send("ERROR", "", 100);
-    failed(&output, 4, "no host could be reached");
+    failed(&output, 1, "2 of 3 hosts");
     assert_eq!(logins, 3);
 }

@@ -136,3 +136,18 @@ fn watch_keeps_edits_and_updates_its_own_files() {
         }
     }
 }
+
+#[test]
+fn file_that_the_user_writes_during_the_transfer_stays() {
+    for flags in ["--existing skip", "--existing refuse --watch"] {
+        let scene = scene();
+        scene.put("hosts/web1/data/z", noise(3 << 20));
+        let line = format!("get --limit-rate 1M {flags} web1:data dst/");
+        let mut running = Running::spawn(&mut scene.command(&line.split(' ').collect::<Vec<_>>()));
+        eventually_blocking("the first file arrives", || scene.path("dst/data/a").exists());
+
+        scene.put("dst/data/z", "my edit");
+        while running.line()["failed"].is_null() {}
+        assert!(scene.path("dst/data/z").metadata().unwrap().len() == 7, "{flags}");
+    }
+}

@@ -23,7 +23,7 @@ fn replaced_symlinks_are_named_and_counted() {
 
         for flags in [&["-n"][..], &[]] {
             let printed = all_text(&scene.run(&[&line, flags].concat()));
-            assert!(printed.contains(".env: was a symlink"), "{printed}");
+            assert!(printed.contains("site/.env was a symlink"), "{printed}");
             assert!(printed.contains("the same applies to 1 more\n"), "{printed}");
             assert_eq!(scene.path(format!("{copy}/uploads")).is_symlink(), !flags.is_empty());
         }
@@ -59,9 +59,9 @@ fn replaced_file_of_another_owner_is_named() {
 
         for flags in [&["-n"][..], &[]] {
             let printed = all_text(&scene.run(&[line, flags].concat()));
-            let warning = "the copy changes its owner and group from 33:34 to 0:0";
+            let warning = "a had the owner and group 33:34, and its copy gets 0:0";
             assert!(printed.contains(warning), "{line:?} {flags:?}: {printed}");
-            assert!(!printed.contains("own: the copy") && !printed.contains("more"), "{printed}");
+            assert!(!printed.contains("own had") && !printed.contains("more"), "{printed}");
         }
         assert_eq!(scene.text(format!("{copy}/a")), "newer");
     }

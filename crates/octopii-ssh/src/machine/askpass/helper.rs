@@ -11,7 +11,7 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::process::{Signal, getppid, kill_process};
-use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
+use rustix::termios::{LocalModes, OptionalActions, Termios, tcdrain, tcgetattr, tcsetattr};
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::process::Command;
@@ -90,7 +90,15 @@ impl SshQuestion<'_> {
         }
 
         let terminal = TerminalPrompt::open(self.dir, self.is_visible)?;
-        let mut answer = terminal.ask(&self.prompt).await?;
+        let mut resumed = signal(SignalKind::from_raw(Signal::CONT.as_raw()))?;
+        let mut answer = loop {
+            tokio::select! {
+                biased;
+                // After Ctrl-Z, the shell has turned the echo on again.
+                _ = resumed.recv() => {}
+                answer = terminal.ask(&self.prompt) => break answer?,
+            }
+        };
         if self.is_visible && answer.trim_ascii().is_empty() {
             // From an askpass program, ssh takes an empty line as consent.
             answer = b"no\n".to_vec();
@@ -115,17 +123,20 @@ impl TerminalPrompt {
         let open = |path: &Path| rustix::fs::open(path, flags, Mode::empty());
         let device = open("/dev/tty".as_ref()).or_else(|_| open(&dir.join(TERMINAL)))?;
 
+        // In the background, this waits for `fg`. The settings are the shell's until then.
+        tcdrain(&device)?;
         let settings = tcgetattr(&device)?;
-        let mut asking = settings.clone();
-        if !is_visible {
-            asking.local_modes.remove(LocalModes::ECHO | LocalModes::ECHONL);
-        }
-        // What the user has typed before the question is no answer to it.
-        tcsetattr(&device, OptionalActions::Flush, &asking)?;
         Ok(Self { device: device.into(), settings, is_visible })
     }
 
     async fn ask(&self, prompt: &OsStr) -> io::Result<Vec<u8>> {
+        let mut asking = self.settings.clone();
+        if !self.is_visible {
+            asking.local_modes.remove(LocalModes::ECHO | LocalModes::ECHONL);
+        }
+        // What the user has typed before the question is no answer to it.
+        tcsetattr(&self.device, OptionalActions::Flush, &asking)?;
+
         let mut unwritten = prompt.as_bytes();
         while !unwritten.is_empty() {
             let len = when_ready(|| (&self.device).write(unwritten)).await?;

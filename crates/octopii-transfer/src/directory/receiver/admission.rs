@@ -21,6 +21,7 @@ use super::hidden_files::kind::RootKind;
 use super::hidden_files::owner::WriteRequest;
 use super::incoming_files::{ProgressObserver, TreeSession, TreeSessionGuard, VerifiedLargeFile};
 use super::policy::{TreeOffer, TreePolicy};
+use super::publisher::Publisher;
 use super::session::{AcceptedTree, receive};
 use super::target_dir::TargetDir;
 use crate::directory::IncomingTrees;
@@ -163,7 +164,7 @@ async fn admit(
         tracing::debug!(%id, "cannot receive a directory: {e}");
         e.to_peer()
     })?;
-    root.stored_files.clone_from(&grant.terms.stored_files);
+    root.publisher = Publisher::new(grant.to.existing, grant.terms.stored_files.clone());
 
     let policy = (!dry_run || grant.terms.reports_dry_run).then_some(policy);
     let service = Arc::clone(&shared);

@@ -18,7 +18,6 @@ use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, EntryKind, OpenMode, Vfs};
 
-use self::commit::publish;
 use self::open_dir::{DirState, OpenDir};
 use self::page::{ContentlessEntry, ContentlessSource, DeferredWork, PageResult, ReplacedDir};
 use self::requests::FileRequester;
@@ -310,19 +309,16 @@ impl DecisionApplier {
             return Ok(());
         }
         let EntryPlace { root, listed, .. } = place;
-        let linked = self.stage_link(place, original).and_then(|hidden| {
-            let renamed = publish(&root.base, root.stored_files.as_deref(), &hidden, &listed.path);
-            // A rename keeps both names if they belong to one file.
-            root.staging.discard(&hidden);
-            renamed
-        });
-        if let Err(e) = &linked {
-            root.warnings.add(
-                &listed.path,
-                &format!("the receiver stored a copy in place of a hard link: {}", e.kind()),
-            );
-        }
-        linked.map_err(not_linked)
+        let hidden = self.stage_link(place, original).map_err(|e| {
+            let kind = e.kind();
+            let warning = format!("the receiver stored a copy in place of a hard link: {kind}");
+            root.warnings.add(&listed.path, &warning);
+            not_linked(e)
+        })?;
+        let renamed = root.publisher.publish(&root.base, &hidden, &listed.path);
+        // A rename keeps both names if they belong to one file.
+        root.staging.discard(&hidden);
+        renamed.map_err(ActionError::OfAction)
     }
 
     /// Gives `original` a hidden name beside the entry, and returns that name.

@@ -90,7 +90,7 @@ impl ManifestChecker {
                 Arc::clone(&link_targets),
                 snapshots,
                 grant.allowed_links(),
-                root.stored_files.clone(),
+                root.publisher.stored_files().cloned(),
             )
         };
         let rules: Arc<dyn ReceiveRules> = match &grant.terms.rules {

@@ -20,8 +20,8 @@ use super::hidden_files::owner::OwnerRecord;
 use super::hidden_files::owner_store::OwnerRecordStore;
 use super::hidden_files::probe::FileSystemProbe;
 use super::hidden_files::staging::StagingArea;
+use super::publisher::Publisher;
 use super::read_only_dir::ReadOnlyDir;
-use super::stored_files::StoredFiles;
 use crate::TransferError;
 use crate::warnings::{Warnings, is_refusal};
 
@@ -39,8 +39,7 @@ pub(crate) struct TargetDir {
     pub(crate) staging: Arc<StagingArea>,
     pub(crate) probe: FileSystemProbe,
     pub(crate) warnings: Arc<Warnings>,
-    /// See [`TreeTerms::stored_files`](crate::TreeTerms::stored_files).
-    pub(crate) stored_files: Option<Arc<StoredFiles>>,
+    pub(super) publisher: Publisher,
     /// Shared with the policy for large files.
     pub(crate) syncs_each: Arc<AtomicBool>,
     record: OwnerRecordStore,

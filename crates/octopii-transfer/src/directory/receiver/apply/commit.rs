@@ -32,9 +32,9 @@ use crate::directory::protocol::chunk::is_small;
 use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::hidden_files::staging::StagingArea;
 use crate::directory::receiver::metadata::Metadata;
+use crate::directory::receiver::publisher::Publisher;
 use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
 use crate::directory::receiver::rules::LinkOrSpecial;
-use crate::directory::receiver::stored_files::StoredFiles;
 use crate::directory::receiver::target_dir::TargetDir;
 use crate::protocol::framing::Malformed;
 use crate::protocol::transfer_activity::TransferActivity;
@@ -184,21 +184,6 @@ fn create_node(
     Ok(at)
 }
 
-/// Gives the entry with a `hidden` name its final `path`. Blocks.
-pub(super) fn publish(
-    base: &DirHandle,
-    stored_files: Option<&StoredFiles>,
-    hidden: &Path,
-    path: &Path,
-) -> io::Result<()> {
-    let Some(stored_files) = stored_files else { return base.rename(hidden, path, true) };
-    // Under its final name, it can be edited at once.
-    let stored = base.attributes(hidden)?;
-    base.rename(hidden, path, true)?;
-    stored_files.insert(path, &stored);
-    Ok(())
-}
-
 /// One commit. It runs while the receiver writes further files, so it has its own handles to the
 /// root.
 pub(crate) struct CommitBatch {
@@ -207,7 +192,7 @@ pub(crate) struct CommitBatch {
     syncs_each: bool,
     staging: Arc<StagingArea>,
     warnings: Arc<Warnings>,
-    stored_files: Option<Arc<StoredFiles>>,
+    publisher: Publisher,
     activity: Arc<TransferActivity>,
     settled: Vec<SettledEntry>,
 }
@@ -220,7 +205,7 @@ impl CommitBatch {
             syncs_each: root.syncs_each(),
             staging: Arc::clone(&root.staging),
             warnings: Arc::clone(&root.warnings),
-            stored_files: root.stored_files.clone(),
+            publisher: root.publisher.clone(),
             activity,
             settled: Vec::new(),
         }
@@ -287,10 +272,10 @@ impl CommitBatch {
     }
 
     fn rename(&mut self, file: StagedEntry) {
-        match publish(&self.base, self.stored_files.as_deref(), &file.at, &file.path) {
+        match self.publisher.publish(&self.base, &file.at, &file.path) {
             // The stop can be the cause, and the next transfer can still use the file.
             Err(_) if self.activity.has_ended() => return file.give_up(&self.staging),
-            Err(e) => return self.fail(file, failed("renaming")(e)),
+            Err(failure) => return self.fail(file, failure),
             Ok(()) => {}
         }
         self.staging.finish_file(&file.at);
@@ -321,10 +306,8 @@ impl CommitBatch {
                 }
             }
             recorded = self.settled.len();
-            let renamed = link.stage(base, &at).and_then(|()| {
-                publish(base, self.stored_files.as_deref(), &at, &link.path)
-                    .map_err(failed("renaming"))
-            });
+            let staged = link.stage(base, &at);
+            let renamed = staged.and_then(|()| self.publisher.publish(base, &at, &link.path));
             let outcome = renamed.inspect_err(|_| self.staging.discard(&at));
             let outcome = outcome.map(|()| EntryOutcome::Stored { bytes: 0 });
             self.settled.push(SettledEntry { entry: link.entry, path: link.path, outcome });

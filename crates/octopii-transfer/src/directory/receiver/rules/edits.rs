@@ -19,7 +19,7 @@ pub(crate) fn protect(
     place: &EntryPlace<'_>,
     action: &Action,
 ) -> Result<Option<Action>, EntryFailure> {
-    let stored_files = place.root.stored_files.as_deref();
+    let stored_files = place.root.publisher.stored_files();
     let existing = stored_files.map_or(existing, |stored| stored.policy);
     if existing == Existing::Replace || place.listed.is_root() {
         return Ok(None);
@@ -60,7 +60,7 @@ pub(crate) fn protect(
 
 /// Records that the existing entry equals its source, so that a watch may update it later.
 pub(crate) fn record_unchanged(place: &EntryPlace<'_>, is_corrected: bool) {
-    let Some(stored_files) = &place.root.stored_files else { return };
+    let Some(stored_files) = place.root.publisher.stored_files() else { return };
     let path = &place.listed.path;
     let found = match place.found() {
         Ok(Some(found)) if !is_corrected => Ok(found.attributes),

@@ -6,8 +6,10 @@ use octopii_vfs::{EntryKind, Status};
 
 use super::trials::owner_of_new_file;
 use super::{Action, EntryPlace, LinkOrSpecial};
-use crate::released_text::REPLACED_LINK;
-use crate::warnings::{Owner, describe_new_owner, expected_owner};
+use crate::warnings::{Loss, Owner, describe_new_owner, expected_owner};
+
+const REPLACED_LINK: &str =
+    "was a symlink at the destination, and the copy replaces the symlink, not its target";
 
 /// Adds the warnings about the replaced entries of one transfer.
 pub(crate) struct LossReporter {
@@ -41,11 +43,13 @@ impl LossReporter {
         let Some(Some(found)) = place.found.get() else { return };
 
         match (found.attributes.kind, action) {
-            (EntryKind::Link, _) => place.root.warnings.add(path, REPLACED_LINK),
+            (EntryKind::Link, _) => {
+                place.root.warnings.add_loss(Loss::Symlink, path, REPLACED_LINK)
+            }
             // With `-a`, the user has asked for the owner of the source.
             (EntryKind::File, Action::Request { metadata, .. }) if metadata.archived.is_none() => {
                 if let Some(change) = self.describe_owner_change(place, found) {
-                    place.root.warnings.add(path, &change);
+                    place.root.warnings.add_loss(Loss::Owner, path, &change);
                 }
             }
             _ => {}

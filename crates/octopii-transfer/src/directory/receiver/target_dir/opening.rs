@@ -17,6 +17,7 @@ use crate::directory::receiver::hidden_files::owner::{OwnerRecord, WriteRequest}
 use crate::directory::receiver::hidden_files::owner_store::OwnerRecordStore;
 use crate::directory::receiver::hidden_files::probe::FileSystemProbe;
 use crate::directory::receiver::hidden_files::staging::StagingArea;
+use crate::directory::receiver::publisher::Publisher;
 use crate::directory::receiver::read_only_dir::ReadOnlyDir;
 use crate::receiver::policy::file_name::number_at;
 use crate::receiver::state::ReceiverState;
@@ -305,7 +306,7 @@ impl TargetDirOpener<'_> {
             probe: FileSystemProbe::new(base, &staging, claim.dry_run),
             staging,
             warnings: Arc::default(),
-            stored_files: None,
+            publisher: Publisher::default(),
             syncs_each: Arc::default(),
             record,
             is_never_updated: claim.is_fresh,
