@@ -67,12 +67,14 @@ impl SshQuestion<'_> {
         let mut command = UnixStream::connect(self.dir.join(SOCKET)).await?;
         command.read_u8().await.map_err(|_| io::ErrorKind::Interrupted)?;
 
+        let command_id = command.peer_cred()?.pid();
+
         // The terminal must be restored after each of these.
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut quit = signal(SignalKind::quit())?;
         tokio::select! {
-            code = self.answer() => return code,
+            code = self.answer(command_id) => return code,
             _ = command.read_u8() => {}
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
@@ -81,7 +83,7 @@ impl SshQuestion<'_> {
         Err(io::ErrorKind::Interrupted.into())
     }
 
-    async fn answer(&self) -> io::Result<ExitCode> {
+    async fn answer(&self, command_id: Option<i32>) -> io::Result<ExitCode> {
         if let Some(program) = std::env::var_os(USERS_PROGRAM) {
             let mut asking = Command::new(program);
             asking.arg(&self.prompt).stdin(Stdio::null()).kill_on_drop(true);
@@ -96,6 +98,8 @@ impl SshQuestion<'_> {
                 biased;
                 // After Ctrl-Z, the shell has turned the echo on again.
                 _ = resumed.recv() => {}
+                // Ctrl-Z does not reach the session of an old ssh. The keys are the shell's now.
+                () = until_stopped(command_id, true) => until_stopped(command_id, false).await,
                 answer = terminal.ask(&self.prompt) => break answer?,
             }
         };
@@ -164,6 +168,17 @@ impl Drop for TerminalPrompt {
             let _ = self.device.write_all(b"\n");
         }
         let _ = tcsetattr(&self.device, OptionalActions::Flush, &self.settings);
+    }
+}
+
+/// Waits until a process is stopped, or until it is not. Without `/proc`, it never is.
+async fn until_stopped(process: Option<i32>, is_stopped: bool) {
+    let is_stopped_now = |id| {
+        let status = std::fs::read_to_string(format!("/proc/{id}/status"));
+        status.is_ok_and(|status| status.contains("\nState:\tT"))
+    };
+    while process.is_some_and(is_stopped_now) != is_stopped {
+        sleep(READ_INTERVAL).await;
     }
 }
 
