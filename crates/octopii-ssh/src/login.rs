@@ -426,12 +426,13 @@ impl LoginManager {
                 Err(failed) => failed,
             };
 
-            let max_drops = match failed.exit.as_ref().map(|exit| exit.drop_evidence) {
-                Some(DropEvidence::Stated) => MAX_DROPS,
-                Some(DropEvidence::NoOtherCause) => MAX_SUSPECTED_DROPS,
-                Some(DropEvidence::None) | None => 0,
+            let evidence = failed.exit.as_ref().map_or(DropEvidence::None, |it| it.drop_evidence);
+            let max_drops = match evidence {
+                DropEvidence::Stated => MAX_DROPS,
+                DropEvidence::NoOtherCause => MAX_SUSPECTED_DROPS,
+                DropEvidence::None => 0,
             };
-            if drops >= max_drops || !queued.record_drop().await {
+            if drops >= max_drops || !queued.record_drop(evidence).await {
                 return Err(failed);
             }
             drops += 1;

@@ -28,8 +28,8 @@ pub(crate) fn is_unreached_host(messages: &str) -> bool {
 /// Returns whether OpenSSH reports that a connection has closed. It does so also after any failure
 /// at a jump host, and if PAM refuses the account.
 pub(crate) fn is_closed_connection(line: &str) -> bool {
-    line.starts_with("Connection closed by ")
-        || line.starts_with("Connection reset by ")
+    line.contains("Connection closed by ")
+        || line.contains("Connection reset by ")
         || line.contains("_exchange_identification: ")
 }
 

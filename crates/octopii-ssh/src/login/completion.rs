@@ -12,12 +12,12 @@ use tokio::time::timeout;
 
 use crate::event::EventCallback;
 use crate::machine::login::{
-    LoginCommand, LoginOptions, LoginProgram, LoginStreams, QuestionRoute,
+    LoginCommand, LoginOptions, LoginProgram, LoginStreams, QuestionRoute, SshHostConfig,
 };
 use crate::machine::ssh::SshCommand;
 use crate::paths::address::HostPath;
 use crate::protocol::message::MARKER;
-use crate::released_text::is_unreached_host;
+use crate::released_text::{is_closed_connection, is_refused_login, is_unreached_host};
 
 /// The user's shell is blocked meanwhile. This limit permits a login over a satellite.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,8 +46,9 @@ pub async fn complete_path(program: OsString, typed: &HostPath) -> io::Result<Ve
     let program =
         SshCommand::new(LoginOptions { line: program, may_forward: false, connect_timeout: None });
     let settings = program.settings(&login).unwrap_or_default();
-    let server = settings.proxy.as_deref().or(settings.is_direct.then_some(&login));
-    if server.is_some_and(pauses::is_paused) && !program.has_shared_connection(&login) {
+    let is_paused =
+        pauses::is_paused(&login) || settings.proxy.as_deref().is_some_and(pauses::is_paused);
+    if is_paused && !program.has_shared_connection(&login) {
         return Err(io::Error::other("a login there has just failed"));
     }
 
@@ -70,11 +71,10 @@ pub async fn complete_path(program: OsString, typed: &HostPath) -> io::Result<Ve
         stdout.take(MAX_ANSWER).read_to_end(&mut answer).await
     };
     let answered = timeout(LIST_TIMEOUT, asking).await;
-    if answer.is_empty()
-        && let Some(server) = server
-    {
-        let has_ended = answered.is_ok();
-        if !(has_ended && is_unreached_host(&process.end().await.messages)) {
+    // The failures of other programs than OpenSSH are unknown.
+    if answer.is_empty() && settings.host_name.is_some() {
+        let messages = if answered.is_ok() { process.end().await.messages } else { String::new() };
+        if let Some(server) = refusing_server(&login, &settings, &messages) {
             pauses::begin(server)?;
         }
     }
@@ -87,4 +87,18 @@ pub async fn complete_path(program: OsString, typed: &HostPath) -> io::Result<Ve
     let _unfinished = fields.next_back();
     let rests = fields.skip_while(|field| *field != MARKER.as_bytes()).skip(1);
     Ok(rests.filter_map(|rest| String::from_utf8(rest.to_vec()).ok()).collect())
+}
+
+/// Returns the host or the jump host that has probably seen a failed login.
+fn refusing_server<'a>(
+    login: &'a str,
+    settings: &'a SshHostConfig,
+    messages: &str,
+) -> Option<&'a str> {
+    if is_unreached_host(messages) {
+        return None;
+    }
+    // After a failure at the jump host, the ssh for the host reports a closed connection.
+    let has_passed_proxy = is_refused_login(messages) && !is_closed_connection(messages);
+    Some(settings.proxy.as_deref().filter(|_| !has_passed_proxy).unwrap_or(login))
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::silence::tick;
-use crate::machine::login::{LoginProcess, Question, SshHostConfig};
+use crate::machine::login::{DropEvidence, LoginProcess, Question, SshHostConfig};
 
 /// By default, sshd refuses more than ten logins in progress.
 const MAX_PLACES: usize = 8;
@@ -46,8 +46,17 @@ struct QueueState {
     running: usize,
     begun: u64,
     has_success: bool,
+    trial: TrialLogin,
     /// Value of `begun` when the places were last halved.
     reduced_at: u64,
+}
+
+/// The one repetition that tests a server which has closed every login so far.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TrialLogin {
+    None,
+    Due,
+    Begun,
 }
 
 /// A login that has left the queue, until it has succeeded or failed.
@@ -77,6 +86,9 @@ impl LoginQueues {
             state.taken_places += 1;
             state.running += 1;
             state.begun += 1;
+            if state.trial == TrialLogin::Due {
+                state.trial = TrialLogin::Begun;
+            }
         });
 
         let state = queue.state.borrow();
@@ -99,6 +111,7 @@ impl LoginQueue {
             running: 0,
             begun: 0,
             has_success: false,
+            trial: TrialLogin::None,
             reduced_at: 0,
         };
         Self { head: tokio::sync::Mutex::default(), state: watch::Sender::new(state) }
@@ -127,6 +140,7 @@ impl QueuedLogin {
                 let change = if has_place { 1 } else { -1 };
                 self.queue.state.send_modify(|state| {
                     state.taken_places = state.taken_places.saturating_add_signed(change);
+                    state.expects_question = process.has_asked();
                 });
             }
         }
@@ -140,13 +154,18 @@ impl QueuedLogin {
     }
 
     /// Records that the server seems to have dropped this login. Returns whether the other logins
-    /// can be the cause. If none of them succeeds, the server refuses the user instead.
-    pub(super) async fn record_drop(self) -> bool {
+    /// can be the cause. If none of them succeeds, the server may refuse the user instead.
+    pub(super) async fn record_drop(self, evidence: DropEvidence) -> bool {
         let queue = Arc::clone(&self.queue);
         if !self.began_beside_others && queue.state.borrow().begun == self.number {
             return false;
         }
+        let mut is_trial = false;
         queue.state.send_modify(|state| {
+            if state.trial == TrialLogin::None {
+                state.trial = TrialLogin::Due;
+                is_trial = true;
+            }
             if self.number > state.reduced_at {
                 state.reduced_at = state.begun;
                 state.places = state.places.div_ceil(2);
@@ -154,9 +173,15 @@ impl QueuedLogin {
             }
         });
         drop(self);
+        if is_trial || evidence == DropEvidence::Stated {
+            return true;
+        }
 
+        let is_decided = |state: &QueueState| {
+            state.has_success || (state.running == 0 && state.trial != TrialLogin::Due)
+        };
         let mut changes = queue.state.subscribe();
-        let decided = changes.wait_for(|state| state.has_success || state.running == 0).await;
+        let decided = changes.wait_for(is_decided).await;
         decided.is_ok_and(|state| state.has_success)
     }
 }
@@ -177,6 +202,8 @@ mod tests {
 
     use super::*;
     use crate::machine::login::LoginExit;
+
+    const SUSPECTED: DropEvidence = DropEvidence::NoOtherCause;
 
     #[derive(Clone, Copy)]
     struct Login {
@@ -246,9 +273,7 @@ mod tests {
         let asking = Login { seconds: 20, asks: true };
         assert_eq!(last_start(queues(), behind_jump_host, asking).await, 16 * 20);
         assert_eq!(last_start(queues(), behind_jump_host, silent(1)).await, 2);
-
-        // A slow jump host can still ask. The first login that passes it shows that it does not.
-        assert_eq!(last_start(queues(), behind_jump_host, silent(5)).await, 8);
+        assert_eq!(last_start(queues(), behind_jump_host, silent(130)).await, 6, "dead hosts");
     }
 
     #[tokio::test(start_paused = true)]
@@ -257,19 +282,26 @@ mod tests {
         let host = SshHostConfig::default();
         let mut crowd = join_all((0..MAX_PLACES).map(|_| queues.enter(&host))).await;
         crowd.remove(0).record_success(false);
-        let may_repeat = join_all(crowd.into_iter().map(QueuedLogin::record_drop)).await;
+        let may_repeat = join_all(crowd.into_iter().map(|it| it.record_drop(SUSPECTED))).await;
         assert_eq!(may_repeat, [true; MAX_PLACES - 1]);
 
-        assert!(!queues.enter(&host).await.record_drop().await, "it was alone");
+        assert!(!queues.enter(&host).await.record_drop(SUSPECTED).await, "it was alone");
         assert_eq!(last_start(queues, behind_jump_host, silent(130)).await, 4 * 6);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn server_that_closes_every_login_gets_no_repetition() {
+    async fn server_that_closes_every_login_gets_one_repetition() {
         let queues = LoginQueues::new(false);
         let host = SshHostConfig::default();
         let crowd = join_all((0..MAX_PLACES).map(|_| queues.enter(&host))).await;
-        let may_repeat = join_all(crowd.into_iter().map(QueuedLogin::record_drop)).await;
-        assert_eq!(may_repeat, [false; MAX_PLACES]);
+        let close = async |login: QueuedLogin| {
+            let is_repeated = login.record_drop(SUSPECTED).await;
+            if is_repeated {
+                sleep(Duration::from_secs(1)).await;
+                assert!(!queues.enter(&host).await.record_drop(SUSPECTED).await);
+            }
+            u32::from(is_repeated)
+        };
+        assert_eq!(join_all(crowd.into_iter().map(close)).await.iter().sum::<u32>(), 1);
     }
 }

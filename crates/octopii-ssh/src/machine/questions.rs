@@ -46,6 +46,21 @@ pub(super) fn process_tree(login: u32) -> io::Result<Vec<u32>> {
     Err(io::Error::other("the login has too many processes"))
 }
 
+/// Returns whether a process listens on a Unix socket, as ssh does when it shares its connection.
+pub(super) fn is_listening(pid: u32) -> io::Result<bool> {
+    const ACCEPTS_CONNECTIONS: &str = "00010000";
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
+    let files: Vec<_> = descriptors.filter_map(|it| fs::read_link(it.path()).ok()).collect();
+    let is_own_listener = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, _, _, ACCEPTS_CONNECTIONS, _, _, inode, ..] => {
+            files.contains(&format!("socket:[{inode}]").into())
+        }
+        _ => false,
+    };
+    let sockets = fs::read(format!("/proc/{pid}/net/unix"))?;
+    Ok(String::from_utf8_lossy(&sockets).lines().any(is_own_listener))
+}
+
 /// ssh, sudo and their like open this name for one question, and close it after the answer.
 fn has_opened_terminal(process: &Path) -> io::Result<bool> {
     let descriptors = fs::read_dir(process.join("fd"))?.flatten();

@@ -248,7 +248,7 @@ impl SshHostConfig {
             host_name: host_name.map(str::to_owned),
             persists: value("controlpersist ").is_some_and(|time| time != "no"),
             is_direct: host_name.is_some() && proxy.is_none(),
-            proxy: proxy.map(str::to_owned),
+            proxy: proxy.map(|proxy| proxy.replace("%h", host_name.unwrap_or_default())),
             connect_timeout: connect_seconds.map(Duration::from_secs),
             // OpenSSH 8.5 has renamed this setting.
             is_old_version: value("pubkeyacceptedkeytypes ").is_some(),
@@ -352,10 +352,14 @@ impl Drop for SshProcess {
         let Some(pid) = child.id() else { return };
 
         // The ssh for a jump host would go on, find no askpass program, and send an empty password.
+        // One that shares its connection has logged in, and can carry the user's other sessions.
         let has_helper = self.questions != QuestionRoute::Direct && !self.is_logged_in;
         let processes = has_helper.then(|| questions::process_tree(pid).ok()).flatten();
-        for pid in processes.unwrap_or_else(|| vec![pid]) {
-            terminate(pid);
+        terminate(pid);
+        for below in processes.into_iter().flatten().skip(1) {
+            if questions::is_listening(below).is_ok_and(|is_shared| !is_shared) {
+                terminate(below);
+            }
         }
 
         let running = self.running.clone();

@@ -15,7 +15,7 @@ fn send(log_level: &str, message: &str, failures: u32) -> (Output, usize) {
         echo >>tries-$1; n=$(wc -l <tries-$1)
         [ $n -le {failures} ] && [ $1 != healthy ] || exec sh login "$@"
         touch begun-$1-$n
-        until [ -e begun-web1-$n ] && [ -e begun-web2-$n ]; do sleep 0.02; done
+        until [ -e begun-web1-$n ] && [ -e begun-web2-$n ] && [ -e tries-healthy ]; do sleep 0.02; done
         printf '{message}' >&2; exit 255"#
     );
     scene.put_program("bin/ssh", &script);

@@ -91,6 +91,16 @@ impl SshQuestion<'_> {
             return Ok(if is_answered { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
 
+        // Job control does not reach the session of an old ssh.
+        let until_foreground = async |is_wanted| {
+            while command_id.is_none_or(is_in_foreground) != is_wanted {
+                sleep(READ_INTERVAL).await;
+            }
+        };
+        if File::open("/dev/tty").is_err() {
+            until_foreground(true).await;
+        }
+
         let terminal = TerminalPrompt::open(self.dir, self.is_visible)?;
         let mut resumed = signal(SignalKind::from_raw(Signal::CONT.as_raw()))?;
         let mut answer = loop {
@@ -98,8 +108,7 @@ impl SshQuestion<'_> {
                 biased;
                 // After Ctrl-Z, the shell has turned the echo on again.
                 _ = resumed.recv() => {}
-                // Ctrl-Z does not reach the session of an old ssh. The keys are the shell's now.
-                () = until_stopped(command_id, true) => until_stopped(command_id, false).await,
+                () = until_foreground(false), if terminal.is_foreign => until_foreground(true).await,
                 answer = terminal.ask(&self.prompt) => break answer?,
             }
         };
@@ -118,6 +127,8 @@ struct TerminalPrompt {
     device: File,
     settings: Termios,
     is_visible: bool,
+    /// Whether it is the terminal of another session.
+    is_foreign: bool,
 }
 
 impl TerminalPrompt {
@@ -125,12 +136,14 @@ impl TerminalPrompt {
         // The own terminal comes first, because `sshpass` gives ssh another one, and answers there.
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC | OFlags::NONBLOCK;
         let open = |path: &Path| rustix::fs::open(path, flags, Mode::empty());
-        let device = open("/dev/tty".as_ref()).or_else(|_| open(&dir.join(TERMINAL)))?;
+        let own = open("/dev/tty".as_ref());
+        let is_foreign = own.is_err();
+        let device = own.or_else(|_| open(&dir.join(TERMINAL)))?;
 
         // In the background, this waits for `fg`. The settings are the shell's until then.
         tcdrain(&device)?;
         let settings = tcgetattr(&device)?;
-        Ok(Self { device: device.into(), settings, is_visible })
+        Ok(Self { device: device.into(), settings, is_visible, is_foreign })
     }
 
     async fn ask(&self, prompt: &OsStr) -> io::Result<Vec<u8>> {
@@ -171,14 +184,13 @@ impl Drop for TerminalPrompt {
     }
 }
 
-/// Waits until a process is stopped, or until it is not. Without `/proc`, it never is.
-async fn until_stopped(process: Option<i32>, is_stopped: bool) {
-    let is_stopped_now = |id| {
-        let status = std::fs::read_to_string(format!("/proc/{id}/status"));
-        status.is_ok_and(|status| status.contains("\nState:\tT"))
-    };
-    while process.is_some_and(is_stopped_now) != is_stopped {
-        sleep(READ_INTERVAL).await;
+/// Returns false if the keys of a process's terminal are for another job, or for the shell.
+fn is_in_foreground(process: i32) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
+    let fields: Vec<_> = stat.rsplit(") ").next().unwrap_or_default().split(' ').collect();
+    match fields[..] {
+        [_state, _parent, group, _session, _terminal, foreground, ..] => group == foreground,
+        _ => true,
     }
 }
 
