@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use octopii::internal::time_on_slow_link;
 use octopii::network::Executor;
+use rustix::io::Errno;
 use tokio::io::BufReader;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Instant, sleep, timeout};
@@ -452,10 +453,8 @@ impl LoginManager {
             (questions == QuestionRoute::Direct).then(|| PromptGuard::begin(&self.events));
         let command = LoginCommand { login, words, questions, settings, events: &self.events };
         let started = self.program.start(command);
-        let LoginStreams { stdin, stdout, process } = started.map_err(|e| FailedLogin {
-            failure: Error::failed(format!("cannot run ssh: {e}")),
-            exit: None,
-        })?;
+        let LoginStreams { stdin, stdout, process } =
+            started.map_err(|e| FailedLogin { failure: explain_start(&e), exit: None })?;
         let mut streams = ScriptStreams { stdout: BufReader::new(stdout), stdin };
 
         let first = tokio::select! {
@@ -552,6 +551,12 @@ impl FailedStart {
             Self::Other(error) => error,
         }
     }
+}
+
+fn explain_start(error: &io::Error) -> Error {
+    let lacks_descriptors = Errno::from_io_error(error) == Some(Errno::MFILE);
+    let advice = if lacks_descriptors { "; raise `ulimit -n`, or name fewer hosts" } else { "" };
+    Error::failed(format!("cannot run ssh: {error}{advice}"))
 }
 
 fn advise_installing(login: &str, why: &str) -> String {

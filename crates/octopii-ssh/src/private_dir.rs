@@ -1,6 +1,7 @@
 //! A place for the keys of a temporary node, and for other small files.
 
 use std::fs::Permissions;
+use std::io::ErrorKind::{NotFound, PermissionDenied};
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -15,12 +16,20 @@ pub fn private_dir() -> io::Result<TempDir> {
     let mut bases: Vec<PathBuf> =
         vec!["/dev/shm".into(), std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()];
     bases.extend(std::env::home_dir());
-    if let Some(dir) = bases.iter().find_map(|base| private_dir_in(base).ok()) {
-        return Ok(dir);
-    }
-
     // A bare chroot has none of these.
-    private_dir_in(Path::new("/"))
+    bases.push("/".into());
+
+    // The error of a usual place says more than that of a missing or forbidden one.
+    let is_unusable = |e: &io::Error| matches!(e.kind(), NotFound | PermissionDenied);
+    let mut error = io::Error::from(NotFound);
+    for base in bases {
+        match private_dir_in(&base) {
+            Ok(dir) => return Ok(dir),
+            Err(e) if is_unusable(&error) => error = e,
+            Err(_) => {}
+        }
+    }
+    Err(error)
 }
 
 fn private_dir_in(base: &Path) -> io::Result<TempDir> {

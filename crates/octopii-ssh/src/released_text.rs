@@ -31,6 +31,7 @@ pub(crate) fn is_closed_connection(line: &str) -> bool {
     line.contains("Connection closed by ")
         || line.contains("Connection reset by ")
         || line.contains("_exchange_identification: ")
+        || line.contains("ssh_dispatch_run_fatal: ") && line.contains("Broken pipe")
 }
 
 /// Returns whether this question of OpenSSH needs no secret. It does not tell an askpass program.
@@ -52,4 +53,9 @@ pub(crate) fn is_not_started(messages: &str) -> bool {
 /// Returns whether OpenSSH only reports that it has stored the key of a host.
 pub(crate) fn is_new_host_key(line: &str) -> bool {
     line.starts_with("Warning: Permanently added")
+}
+
+/// Returns whether this is the headline of OpenSSH's warning of an attack.
+pub(crate) fn is_changed_host_key(line: &str) -> bool {
+    line.contains("REMOTE HOST IDENTIFICATION HAS CHANGED")
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{OwnedMutexGuard, watch};
 
 use super::silence::tick;
 use crate::machine::login::{DropEvidence, LoginProcess, Question, SshHostConfig};
@@ -27,6 +27,8 @@ const LONGEST_TURN: Duration = Duration::from_secs(12);
 pub(super) struct LoginQueues {
     by_server: Mutex<BTreeMap<Option<String>, Arc<LoginQueue>>>,
     may_ask: bool,
+    /// Whether a login has begun that can give its key to the agent. It holds the lock for its turn.
+    has_agent_login: Arc<tokio::sync::Mutex<bool>>,
 }
 
 struct LoginQueue {
@@ -65,16 +67,18 @@ pub(super) struct QueuedLogin {
     number: u64,
     has_place: bool,
     began_beside_others: bool,
+    before_all: Option<OwnedMutexGuard<bool>>,
 }
 
 impl LoginQueues {
     /// `may_ask` says whether the logins take turns at the terminal.
     pub(super) fn new(may_ask: bool) -> Self {
-        Self { by_server: Mutex::default(), may_ask }
+        Self { by_server: Mutex::default(), may_ask, has_agent_login: Arc::default() }
     }
 
     /// Waits until a login to a host with these settings may begin.
     pub(super) async fn enter(&self, host: &SshHostConfig) -> QueuedLogin {
+        let before_all = self.wait_for_agent(host).await;
         let server = if host.is_direct { host.host_name.clone() } else { None };
         let new_queue = || Arc::new(LoginQueue::new(self.may_ask));
         let queue = Arc::clone(self.by_server.lock().entry(server).or_insert_with(new_queue));
@@ -97,7 +101,18 @@ impl LoginQueues {
             number: state.begun,
             has_place: true,
             began_beside_others: state.running > 1,
+            before_all,
         }
+    }
+
+    /// Lets the first login go alone if its passphrase can serve all others. That one gets a guard.
+    async fn wait_for_agent(&self, host: &SshHostConfig) -> Option<OwnedMutexGuard<bool>> {
+        if !self.may_ask || !host.adds_keys_to_agent {
+            return None;
+        }
+        let mut has_begun = Arc::clone(&self.has_agent_login).lock_owned().await;
+        let is_first = !std::mem::replace(&mut *has_begun, true);
+        is_first.then_some(has_begun)
     }
 }
 
@@ -137,6 +152,7 @@ impl QueuedLogin {
 
             let has_place = silence < self.queue.state.borrow().turn;
             if std::mem::replace(&mut self.has_place, has_place) != has_place {
+                self.before_all = None;
                 let change = if has_place { 1 } else { -1 };
                 self.queue.state.send_modify(|state| {
                     state.taken_places = state.taken_places.saturating_add_signed(change);
@@ -274,6 +290,20 @@ mod tests {
         assert_eq!(last_start(queues(), behind_jump_host, asking).await, 16 * 20);
         assert_eq!(last_start(queues(), behind_jump_host, silent(1)).await, 2);
         assert_eq!(last_start(queues(), behind_jump_host, silent(130)).await, 6, "dead hosts");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn first_login_goes_alone_if_it_fills_the_agent() {
+        let host = |n| SshHostConfig {
+            host_name: Some(format!("web{n}")),
+            is_direct: true,
+            adds_keys_to_agent: true,
+            ..SshHostConfig::default()
+        };
+        let asking = Login { seconds: 20, asks: true };
+        assert_eq!(last_start(LoginQueues::new(true), host, asking).await, 20);
+        assert_eq!(last_start(LoginQueues::new(true), host, silent(130)).await, 3, "a dead host");
+        assert_eq!(last_start(LoginQueues::new(false), host, silent(130)).await, 0);
     }
 
     #[tokio::test(start_paused = true)]

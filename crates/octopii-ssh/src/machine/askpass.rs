@@ -10,12 +10,16 @@
 pub(crate) mod helper;
 
 use std::ffi::OsString;
-use std::io;
+use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use rustix::fs::{Mode, OFlags};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -27,7 +31,6 @@ use crate::private_dir::private_dir;
 /// Names in the directory of a login. The program knows by the first that it is the helper.
 const HELPER: &str = "octopii-askpass";
 const SOCKET: &str = "turn";
-const TERMINAL: &str = "terminal";
 
 /// Variable with the askpass program that the user wants in place of the terminal.
 const USERS_PROGRAM: &str = "OCTOPII_USERS_ASKPASS";
@@ -46,20 +49,11 @@ impl AskpassDir {
     pub(super) fn create() -> io::Result<Self> {
         let dir = private_dir()?;
         symlink(own_program()?, dir.path().join(HELPER))?;
-        if let Some(terminal) = terminal_device() {
-            symlink(terminal, dir.path().join(TERMINAL))?;
-        }
         Ok(Self(dir))
     }
 
     pub(super) fn listen(&self) -> io::Result<UnixListener> {
         UnixListener::bind(self.0.path().join(SOCKET))
-    }
-
-    /// Returns whether ssh must leave the terminal, so that it uses the helper. An old one ignores
-    /// `SSH_ASKPASS_REQUIRE`.
-    pub(super) fn needs_own_session(&self, settings: &SshHostConfig) -> bool {
-        settings.is_old_version && self.0.path().join(TERMINAL).exists()
     }
 
     /// Makes `ssh` and the programs below it use the helper.
@@ -83,10 +77,19 @@ impl WaitingHelper {
     }
 
     /// Gives the helper its turn, and waits until it has ended. Cancel-safe.
-    pub(super) async fn ask(&mut self) {
-        if self.0.write_u8(0).await.is_ok() {
+    pub(super) async fn ask(&mut self) -> io::Result<()> {
+        // The helper of an old ssh is in another session, and cannot open the terminal itself.
+        let terminal = open_terminal()?;
+        let descriptors = [terminal.as_fd()];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        control.push(SendAncillaryMessage::ScmRights(&descriptors));
+
+        // An error means that the helper has ended.
+        if sendmsg(&self.0, &[IoSlice::new(&[0])], &mut control, SendFlags::empty()).is_ok() {
             self.until_ended().await;
         }
+        Ok(())
     }
 
     /// Ends the helper, and with it the ssh that has asked.
@@ -113,14 +116,9 @@ fn own_program() -> io::Result<PathBuf> {
     }
 }
 
-/// Returns a name of the terminal that also works in another session.
-fn terminal_device() -> Option<PathBuf> {
-    let name = |descriptor| std::fs::read_link(Path::new("/proc/self/fd").join(descriptor)).ok();
-    let is_terminal = |device: &PathBuf| {
-        let device = device.to_string_lossy();
-        device.starts_with("/dev/pts/") || (device.starts_with("/dev/tty") && device != "/dev/tty")
-    };
-    ["0", "1", "2"].into_iter().filter_map(name).find(is_terminal)
+fn open_terminal() -> io::Result<OwnedFd> {
+    let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK;
+    Ok(rustix::fs::open("/dev/tty", flags, Mode::empty())?)
 }
 
 /// Returns the askpass program that ssh itself would prefer to the terminal.

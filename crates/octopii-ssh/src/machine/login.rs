@@ -122,6 +122,8 @@ pub struct SshHostConfig {
     pub connect_timeout: Option<Duration>,
     /// Whether the program is OpenSSH 8.4 or older.
     pub is_old_version: bool,
+    /// Whether a key that needs its passphrase goes to the agent, so that no later login asks.
+    pub adds_keys_to_agent: bool,
     /// Whether the program is known to print its errors.
     pub prints_errors: bool,
 }
@@ -135,7 +137,7 @@ pub struct LoginExit {
     /// The numbers of entries that the host has removed, by the position of their permit.
     pub(crate) removed: BTreeMap<u32, u64>,
     pub(crate) drop_evidence: DropEvidence,
-    /// Whether a question has waited so long for the terminal that the login was ended.
+    /// Whether a question has waited so long for the terminal that the login has ended.
     pub(crate) has_missed_turn: bool,
 }
 

@@ -21,7 +21,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use self::dialogue::{Dialogue, HelperState, QuestionRelay, TerminalTurn};
+use self::dialogue::{Dialogue, HelperState, QuestionRelay, TerminalTurns};
 use self::messages::SshMessages;
 use super::askpass::AskpassDir;
 use super::login::{
@@ -57,7 +57,7 @@ pub(crate) struct SshCommand {
     options: LoginOptions,
     /// Has a receiver for each process that is in use, or is ending after SIGTERM.
     running: watch::Sender<()>,
-    terminal: TerminalTurn,
+    terminal: Arc<TerminalTurns>,
 }
 
 /// A running login. Dropping it ends the program, unless the host has ended the session.
@@ -77,6 +77,7 @@ struct SshProcess {
     messages: SshMessages,
     reading: JoinSet<()>,
     helpers: Arc<Mutex<HelperState>>,
+    terminal: Arc<TerminalTurns>,
     /// Dropping this ends the [`Dialogue`].
     dialogue: Option<oneshot::Sender<()>>,
     /// Present if each question is to end the login.
@@ -97,7 +98,8 @@ impl LoginProgram for SshCommand {
         let refusal = (questions == QuestionRoute::Refused).then(AskpassDir::create).transpose()?;
         let askpass = relay.as_ref().map(|relay| &relay.dir).or(refusal.as_ref());
 
-        let mut ssh = self.command(askpass.is_some_and(|it| it.needs_own_session(settings)));
+        // An old ssh uses an askpass program only if it has no terminal.
+        let mut ssh = self.command(askpass.is_some() && settings.is_old_version);
         if let Some(askpass) = askpass {
             askpass.apply(&mut ssh, settings);
         }
@@ -140,6 +142,7 @@ impl LoginProgram for SshCommand {
             messages,
             reading,
             helpers,
+            terminal: Arc::clone(&self.terminal),
             dialogue: questions::can_reach_person().then(|| self.begin(dialogue)),
             _refusal: refusal,
         });
@@ -157,7 +160,7 @@ impl LoginProgram for SshCommand {
     }
 
     fn until_terminal_is_free(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async { drop(self.terminal.lock().await) })
+        Box::pin(async { drop(self.terminal.turn.lock().await) })
     }
 
     fn settings(&self, login: &str) -> Option<SshHostConfig> {
@@ -172,7 +175,7 @@ impl LoginProgram for SshCommand {
 
 impl SshCommand {
     pub(crate) fn new(options: LoginOptions) -> Self {
-        Self { options, running: watch::Sender::default(), terminal: TerminalTurn::default() }
+        Self { options, running: watch::Sender::default(), terminal: Arc::default() }
     }
 
     /// Returns whether OpenSSH has a running connection that it would share. Blocks.
@@ -252,6 +255,7 @@ impl SshHostConfig {
             connect_timeout: connect_seconds.map(Duration::from_secs),
             // OpenSSH 8.5 has renamed this setting.
             is_old_version: value("pubkeyacceptedkeytypes ").is_some(),
+            adds_keys_to_agent: value("addkeystoagent ").is_some_and(|it| it != "false"),
             prints_errors: value("loglevel ").is_some_and(|it| !["SILENT", "QUIET"].contains(&it)),
         }
     }
@@ -333,12 +337,17 @@ impl SshProcess {
         } else {
             DropEvidence::None
         };
+        let has_expired =
+            has_failed_itself && helpers.has_waited && self.messages.end_with_closure();
+        if has_expired {
+            self.terminal.has_impatient_server.send_replace(true);
+        }
         LoginExit {
             status,
             messages: self.messages.last_lines(),
             removed: self.messages.take_removed(),
             drop_evidence,
-            has_missed_turn: helpers.has_missed_turn,
+            has_missed_turn: helpers.has_missed_turn || has_expired,
         }
     }
 }
@@ -426,6 +435,15 @@ mod tests {
             let exit = run(&dir.path().join("ssh"), "echo $* >&2; exit 1", may_forward).await;
             assert_eq!(exit.messages.contains(" -a -k "), !may_forward, "{}", exit.messages);
         }
+    }
+
+    #[tokio::test]
+    async fn error_keeps_the_warning_of_a_changed_host_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let alarm = "WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!";
+        let script = format!("printf '%s\\n' '@ {alarm} @' a 'ssh-keygen -R' b c >&2; exit 255");
+        let exit = run(&dir.path().join("login"), &script, true).await;
+        assert_eq!(exit.messages, format!("{alarm} / b / c"));
     }
 
     #[test]

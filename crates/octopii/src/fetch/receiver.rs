@@ -145,6 +145,9 @@ impl ExpectedFetchGuard {
             Existing::Refuse if !is_equal => {
                 Err(Refusal::new(FailureCode::Exists, "the name exists"))
             }
+            Existing::Replace if found.kind != FileKind::File => {
+                Err(Refusal::new(FailureCode::Exists, "only regular files are replaced"))
+            }
             Existing::Replace if !is_equal && !plan.archive() => {
                 predict_new_owner(&*self.receiver.vfs, &file);
                 Ok((path, is_equal))

@@ -33,6 +33,17 @@ fn replaced_symlinks_are_named_and_counted() {
 }
 
 #[test]
+fn single_file_replaces_no_symlink_and_a_dry_run_says_so() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/a", "new");
+    symlink("site/index.html", scene.path("link")).unwrap();
+    for flags in [&["-n"][..], &[]] {
+        failed(&scene.run(&[&["get", "web1:a", "link"], flags].concat()), 1, "exists");
+    }
+    assert_eq!(scene.text("link"), "index");
+}
+
+#[test]
 fn rsync_replaces_a_symlink_without_a_word() {
     let scene = Scene::new(&["web1"]);
     fs::create_dir(scene.path("hosts/web1/site")).unwrap();

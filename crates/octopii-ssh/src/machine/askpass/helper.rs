@@ -2,23 +2,26 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, IoSliceMut, Read, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{FileType, Mode, OFlags};
+use rustix::fs::FileType;
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use rustix::process::{Signal, getppid, kill_process};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcdrain, tcgetattr, tcsetattr};
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use super::{HELPER, SOCKET, TERMINAL, USERS_PROGRAM};
+use super::{HELPER, SOCKET, USERS_PROGRAM, open_terminal};
 use crate::released_text::asks_yes_or_no;
 
 /// Interval at which the terminal is read. macOS cannot wait for `/dev/tty`.
@@ -65,7 +68,7 @@ struct SshQuestion<'a> {
 impl SshQuestion<'_> {
     async fn answer_in_turn(&self) -> io::Result<ExitCode> {
         let mut command = UnixStream::connect(self.dir.join(SOCKET)).await?;
-        command.read_u8().await.map_err(|_| io::ErrorKind::Interrupted)?;
+        let terminal = receive_terminal(&command).await?;
 
         let command_id = command.peer_cred()?.pid();
 
@@ -74,7 +77,7 @@ impl SshQuestion<'_> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut quit = signal(SignalKind::quit())?;
         tokio::select! {
-            code = self.answer(command_id) => return code,
+            code = self.answer(terminal, command_id) => return code,
             _ = command.read_u8() => {}
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
@@ -83,7 +86,11 @@ impl SshQuestion<'_> {
         Err(io::ErrorKind::Interrupted.into())
     }
 
-    async fn answer(&self, command_id: Option<i32>) -> io::Result<ExitCode> {
+    async fn answer(
+        &self,
+        commands_terminal: OwnedFd,
+        command_id: Option<i32>,
+    ) -> io::Result<ExitCode> {
         if let Some(program) = std::env::var_os(USERS_PROGRAM) {
             let mut asking = Command::new(program);
             asking.arg(&self.prompt).stdin(Stdio::null()).kill_on_drop(true);
@@ -97,18 +104,22 @@ impl SshQuestion<'_> {
                 sleep(READ_INTERVAL).await;
             }
         };
-        if File::open("/dev/tty").is_err() {
+        // The own terminal comes first, because `sshpass` gives ssh another one, and answers there.
+        let own_terminal = open_terminal();
+        let is_foreign = own_terminal.is_err();
+        if is_foreign {
             until_foreground(true).await;
         }
 
-        let terminal = TerminalPrompt::open(self.dir, self.is_visible)?;
+        let device = own_terminal.unwrap_or(commands_terminal);
+        let terminal = TerminalPrompt::begin(device, self.is_visible)?;
         let mut resumed = signal(SignalKind::from_raw(Signal::CONT.as_raw()))?;
         let mut answer = loop {
             tokio::select! {
                 biased;
                 // After Ctrl-Z, the shell has turned the echo on again.
                 _ = resumed.recv() => {}
-                () = until_foreground(false), if terminal.is_foreign => until_foreground(true).await,
+                () = until_foreground(false), if is_foreign => until_foreground(true).await,
                 answer = terminal.ask(&self.prompt) => break answer?,
             }
         };
@@ -127,23 +138,14 @@ struct TerminalPrompt {
     device: File,
     settings: Termios,
     is_visible: bool,
-    /// Whether it is the terminal of another session.
-    is_foreign: bool,
 }
 
 impl TerminalPrompt {
-    fn open(dir: &Path, is_visible: bool) -> io::Result<Self> {
-        // The own terminal comes first, because `sshpass` gives ssh another one, and answers there.
-        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC | OFlags::NONBLOCK;
-        let open = |path: &Path| rustix::fs::open(path, flags, Mode::empty());
-        let own = open("/dev/tty".as_ref());
-        let is_foreign = own.is_err();
-        let device = own.or_else(|_| open(&dir.join(TERMINAL)))?;
-
+    fn begin(device: OwnedFd, is_visible: bool) -> io::Result<Self> {
         // In the background, this waits for `fg`. The settings are the shell's until then.
         tcdrain(&device)?;
         let settings = tcgetattr(&device)?;
-        Ok(Self { device: device.into(), settings, is_visible, is_foreign })
+        Ok(Self { device: device.into(), settings, is_visible })
     }
 
     async fn ask(&self, prompt: &OsStr) -> io::Result<Vec<u8>> {
@@ -181,6 +183,23 @@ impl Drop for TerminalPrompt {
             let _ = self.device.write_all(b"\n");
         }
         let _ = tcsetattr(&self.device, OptionalActions::Flush, &self.settings);
+    }
+}
+
+/// Waits for the turn of this helper, which comes with the terminal of the `command`.
+async fn receive_terminal(command: &UnixStream) -> io::Result<OwnedFd> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let receive = || {
+        Ok(recvmsg(command, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::empty())?)
+    };
+    let received = command.async_io(Interest::READABLE, receive).await;
+
+    match (received, control.drain().next()) {
+        (Ok(_), Some(RecvAncillaryMessage::ScmRights(mut descriptors))) => {
+            descriptors.next().ok_or(io::ErrorKind::InvalidData.into())
+        }
+        _ => Err(io::ErrorKind::Interrupted.into()),
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use super::messages::SshMessages;
@@ -21,8 +21,15 @@ const LONGEST_WAIT: Duration = Duration::from_secs(90);
 /// Interval at which a login is examined for a question of its own.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Held by the login whose question is on the terminal.
-pub(super) type TerminalTurn = Arc<tokio::sync::Mutex<()>>;
+/// The turns of all logins at the terminal.
+#[derive(Default)]
+pub(super) struct TerminalTurns {
+    /// Held by the login whose question is on the terminal.
+    pub(super) turn: tokio::sync::Mutex<()>,
+    /// Set when a server has ended a login during its wait. The other questions then stop waiting,
+    /// because their answers would come too late as well.
+    pub(super) has_impatient_server: watch::Sender<bool>,
+}
 
 /// What the helpers of a login have done.
 #[derive(Debug, Default, Clone, Copy)]
@@ -30,6 +37,8 @@ pub(super) struct HelperState {
     /// Whether a question is open, or waits for its turn.
     pub(super) is_asking: bool,
     pub(super) has_asked: bool,
+    /// Whether a question has waited for that of another login.
+    pub(super) has_waited: bool,
     /// Whether a question has ended the login, because it got no turn.
     pub(super) has_missed_turn: bool,
 }
@@ -44,7 +53,7 @@ pub(super) struct QuestionRelay {
 pub(super) struct Dialogue {
     pub(super) pid: u32,
     pub(super) relay: Option<QuestionRelay>,
-    pub(super) terminal: TerminalTurn,
+    pub(super) terminal: Arc<TerminalTurns>,
     pub(super) helpers: Arc<Mutex<HelperState>>,
     pub(super) messages: SshMessages,
     pub(super) events: EventCallback,
@@ -94,33 +103,37 @@ impl Dialogue {
         let Some(relay) = &self.relay else { return Ok(()) };
         loop {
             let helper = current.insert(WaitingHelper::accept(&relay.listener).await?);
-            *self.helpers.lock() =
-                HelperState { is_asking: true, has_asked: true, has_missed_turn: false };
+            self.helpers.lock().is_asking = true;
+            self.helpers.lock().has_asked = true;
             self.messages.set_question(None);
 
-            if self.ask_in_turn(helper).await.is_err() {
-                self.helpers.lock().has_missed_turn = true;
-                return Err(io::ErrorKind::TimedOut.into());
-            }
+            self.ask_in_turn(helper).await?;
             *current = None;
             self.helpers.lock().is_asking = false;
         }
     }
 
     /// Returns when the helper has ended. Fails if the question gets no turn in time.
-    async fn ask_in_turn(
-        &self,
-        helper: &mut WaitingHelper,
-    ) -> Result<(), tokio::time::error::Elapsed> {
+    async fn ask_in_turn(&self, helper: &mut WaitingHelper) -> io::Result<()> {
+        let mut impatience = self.terminal.has_impatient_server.subscribe();
+        let too_late = async {
+            self.helpers.lock().has_waited = true;
+            // Both results end the wait.
+            let _ = timeout(LONGEST_WAIT, impatience.wait_for(|is_set| *is_set)).await;
+        };
         let _turn = tokio::select! {
-            turn = timeout(LONGEST_WAIT, self.terminal.lock()) => turn?,
+            biased;
+            turn = self.terminal.turn.lock() => turn,
             () = helper.until_ended() => return Ok(()),
+            () = too_late => {
+                self.helpers.lock().has_missed_turn = true;
+                return Err(io::ErrorKind::TimedOut.into());
+            }
         };
 
         // They can explain the question.
         self.messages.show(true);
         let _question = QuestionGuard::begin(&self.events);
-        helper.ask().await;
-        Ok(())
+        helper.ask().await
     }
 }

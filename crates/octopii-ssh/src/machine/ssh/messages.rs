@@ -70,7 +70,18 @@ impl SshMessages {
     pub(super) fn last_lines(&self) -> String {
         let lines = &self.state.lock().lines;
         let last = lines.iter().skip(lines.len().saturating_sub(LINES_IN_ERROR));
-        last.cloned().collect::<Vec<_>>().join(" / ")
+        let mut shown: Vec<_> = last.map(String::as_str).collect();
+        // That line would be the command that removes the known key.
+        if let Some(alarm) = lines.iter().find(|line| released_text::is_changed_host_key(line)) {
+            shown[0] = alarm.trim_matches(['@', ' ']);
+        }
+        shown.join(" / ")
+    }
+
+    /// Returns whether the server has closed the connection, without a refusal.
+    pub(super) fn end_with_closure(&self) -> bool {
+        let last = self.last_lines();
+        released_text::is_closed_connection(&last) && !released_text::is_refused_login(&last)
     }
 
     /// Returns what the messages of a failed login say about a drop. A quiet ssh names no cause of
