@@ -270,7 +270,7 @@ impl ManifestChecker {
         if let (Ok(_), Some(losses)) = (&verdict, &mut self.losses) {
             match decision.action() {
                 Action::Keep { correction } => {
-                    edits::record_unchanged(&place, correction.is_some())
+                    edits::record_unchanged(&place, correction.is_some());
                 }
                 action => losses.note(&place, &action),
             }

@@ -14,8 +14,8 @@ use crate::{Existing, FailureReason};
 #[derive(Debug, Clone, Default)]
 pub(crate) enum Publisher {
     #[default]
-    ReplacesAll,
-    ReplacesNothing,
+    Overwrites,
+    KeepsExisting,
     /// It also records the new entry.
     ReplacesStored(Arc<StoredFiles>),
 }
@@ -24,8 +24,8 @@ impl Publisher {
     pub(super) fn new(existing: Existing, stored_files: Option<Arc<StoredFiles>>) -> Self {
         match (stored_files, existing) {
             (Some(stored_files), _) => Self::ReplacesStored(stored_files),
-            (None, Existing::Skip | Existing::Refuse) => Self::ReplacesNothing,
-            (None, Existing::KeepBoth | Existing::Replace) => Self::ReplacesAll,
+            (None, Existing::Skip | Existing::Refuse) => Self::KeepsExisting,
+            (None, Existing::KeepBoth | Existing::Replace) => Self::Overwrites,
         }
     }
 
@@ -41,10 +41,10 @@ impl Publisher {
         path: &Path,
     ) -> Result<(), EntryFailure> {
         let renamed = match self {
-            Self::ReplacesAll => {
+            Self::Overwrites => {
                 return base.rename(hidden, path, true).map_err(failed("renaming"));
             }
-            Self::ReplacesNothing => base.rename(hidden, path, false),
+            Self::KeepsExisting => base.rename(hidden, path, false),
             Self::ReplacesStored(stored_files) => replace_stored(stored_files, base, hidden, path),
         };
         renamed.map_err(|e| match e.kind() {

@@ -44,7 +44,7 @@ impl LossReporter {
 
         match (found.attributes.kind, action) {
             (EntryKind::Link, _) => {
-                place.root.warnings.add_loss(Loss::Symlink, path, REPLACED_LINK)
+                place.root.warnings.add_loss(Loss::Symlink, path, REPLACED_LINK);
             }
             // With `-a`, the user has asked for the owner of the source.
             (EntryKind::File, Action::Request { metadata, .. }) if metadata.archived.is_none() => {
