@@ -367,8 +367,9 @@ fn disturb_last_batch(
     succeeded(&home.run(&line));
 
     build(&home, "two");
+    // A hook that has lost its login can outlive the directory of the test.
     let hook = format!(
-        "[ $(cat page)${{HOME##*/}} = twoweb2 ] || exit 0; cd; touch begun; until [ -e go ]; do sleep 0.05; done; {result}"
+        "[ $(cat page)${{HOME##*/}} = twoweb2 ] || exit 0; cd; touch begun; until [ -e go ] || [ ! -e begun ]; do sleep 0.05; done; {result}"
     );
     let options = ["--batch", "1", "--undo-on-failure", "--exec-after", &hook];
     let mut sender = Running::spawn(home.command(&line).args(options).stderr(Stdio::piped()));
