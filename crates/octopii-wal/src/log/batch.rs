@@ -19,16 +19,23 @@ const MAX_BATCH: usize = 1 << 30;
 /// Changes to topics of one log that take effect together. After a crash either all of them survive
 /// or none.
 ///
-/// Filling a batch does not access the log; [`WriteAheadLog::commit`](crate::WriteAheadLog::commit)
+/// Filling a batch does not change the log; [`WriteAheadLog::commit`](crate::WriteAheadLog::commit)
 /// applies it. Changes take effect in the order in which they were added.
 #[derive(Debug, Default)]
 pub struct Batch {
     pub(crate) operations: Vec<(Topic, Operation)>,
     /// Readers of the acknowledged cursors, in the order of the cursor records in `operations`.
-    pub(crate) acknowledging: Vec<Arc<OpenCursor>>,
+    pub(crate) acknowledging: Vec<AcknowledgingReader>,
     pub(crate) bytes: usize,
     /// The first invalid argument. The commit returns it.
     pub(crate) first_error: Option<Error>,
+}
+
+/// A reader, with the generation in which a batch has acknowledged its entries.
+#[derive(Debug)]
+pub(crate) struct AcknowledgingReader {
+    reader: Arc<OpenCursor>,
+    generation: u64,
 }
 
 impl Batch {
@@ -76,7 +83,7 @@ impl Batch {
     pub fn ack(&mut self, cursor: &Cursor, upto: u64) -> &mut Self {
         let reader = Arc::clone(cursor.reader());
         self.push(cursor.topic(), RecordKind::Cursor, upto, cursor.name_bytes().clone());
-        self.acknowledging.push(reader);
+        self.acknowledging.push(AcknowledgingReader { generation: reader.generation(), reader });
         self
     }
 
@@ -122,8 +129,8 @@ impl Batch {
         }
         let records =
             self.operations.iter().filter(|(_, operation)| operation.kind == RecordKind::Cursor);
-        for (reader, (_, record)) in self.acknowledging.iter().zip(records) {
-            reader.check_acknowledge(state, record.index)?;
+        for (ack, (_, record)) in self.acknowledging.iter().zip(records) {
+            ack.reader.check_acknowledge(state, record.index, Some(ack.generation))?;
         }
         let mut acknowledging = self.acknowledging.iter();
         let mut last = None;
@@ -132,8 +139,8 @@ impl Batch {
                 RecordKind::Append => last = Some(state.enqueue(operation)),
                 RecordKind::Cursor => {
                     // Only `Batch::ack` adds cursor records, and it adds a reader for each.
-                    let reader = acknowledging.next().expect("each cursor record has its reader");
-                    state.acknowledge(reader.id(), operation);
+                    let ack = acknowledging.next().expect("each cursor record has its reader");
+                    state.acknowledge(ack.reader.id(), operation);
                 }
                 _ => {
                     state.enqueue(operation);

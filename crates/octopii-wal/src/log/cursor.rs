@@ -64,7 +64,8 @@ use crate::state::{LogState, Operation, TopicState};
 /// - **Purge**: the cursor skips purged entries and counts them in [`Self::skipped`]. If the
 ///   acknowledged position was among them, it moves to the first entry.
 /// - **Truncation**: positions beyond the new end move back to it. The cursor returns new entries
-///   with the same indexes.
+///   with the same indexes. A batch from before cannot acknowledge those: it fails with
+///   [`Error::CursorReset`].
 /// - **Full disk** ([`Error::StorageFull`]): the acknowledged position reverts with the failed
 ///   operations. The read position stays; [`Self::seek`] can move it back. Without `Synced`, the
 ///   cursor may have returned entries that then failed. It also returns their replacements.
@@ -98,8 +99,18 @@ impl OpenCursor {
         self.id
     }
 
-    pub(crate) fn check_acknowledge(&self, state: &LogState, upto: u64) -> Result<(), Error> {
-        self.topic.find(state)?.check_acknowledge(self.id, upto)
+    pub(crate) fn check_acknowledge(
+        &self,
+        state: &LogState,
+        upto: u64,
+        generation: Option<u64>,
+    ) -> Result<(), Error> {
+        self.topic.find(state)?.check_acknowledge(self.id, upto, generation)
+    }
+
+    /// Returns the [generation](crate::state::cursors::ReadPosition::generation) of the reader.
+    pub(crate) fn generation(&self) -> u64 {
+        self.topic.get(|topic| topic.reader(self.id).generation)
     }
 }
 
@@ -225,7 +236,7 @@ impl Cursor {
             Operation::new(RecordKind::Cursor, self.topic().id(), upto, self.reader.name.clone());
         let request = SpaceRequest::of_topic(self.topic().id(), operation.len(), false);
         self.topic().handle().submit(&request, |state| {
-            self.reader.check_acknowledge(state, upto)?;
+            self.reader.check_acknowledge(state, upto, None)?;
             state.acknowledge(self.reader.id, operation);
             Ok(None)
         })
@@ -272,7 +283,9 @@ impl Cursor {
     ///
     /// All open cursors with this name continue to read there. Until its next read, a cursor with
     /// unacknowledged entries gets [`Error::CursorReset`] for an acknowledgement, and its batch has
-    /// no effect. If the disk is full, the cursors return to the stored position.
+    /// no effect. After that read, the same holds if the acknowledgement would cover replayed
+    /// entries, and its batch was filled earlier or its index is still ahead of the replay. If the
+    /// disk is full, the cursors return to the stored position.
     ///
     /// # Errors
     /// [`Error::IndexOutOfRange`] unless `to` is from [`Topic::first_index`] up to and including

@@ -38,9 +38,48 @@ pub(crate) struct ReadPosition {
     reset_by: Lsn,
     /// Whether a reset has taken unacknowledged entries from this reader since its last read.
     is_displaced: bool,
+    /// End of the unacknowledged entries that resets have taken from this reader, or 0.
+    displaced_end: u64,
+    /// Grows whenever the indexes that the reader has received lose their meaning.
+    pub(crate) generation: u64,
+    /// The entries before this index are the same as in the previous generation.
+    unchanged_end: u64,
 }
 
 impl ReadPosition {
+    fn begin_generation(&mut self, unchanged_end: u64) {
+        self.generation += 1;
+        self.unchanged_end = unchanged_end;
+    }
+
+    /// Moves the reader for a reset.
+    fn reset_to(&mut self, index: u64) {
+        if self.unacknowledged < self.next {
+            self.is_displaced = true;
+            self.displaced_end = self.displaced_end.max(self.next);
+        }
+        self.begin_generation(0);
+        self.move_to(index);
+    }
+
+    /// Returns whether an acknowledgement from `generation` means other entries than those that it
+    /// would now add to the `acknowledged` ones.
+    fn is_outdated(&self, upto: u64, generation: u64, acknowledged: u64) -> bool {
+        let end = upto.min(self.next);
+        if end <= acknowledged {
+            return false;
+        }
+        // The reader has not come this far again, so the caller has the index from before a reset.
+        if upto > self.next && upto <= self.displaced_end {
+            return true;
+        }
+        match self.generation - generation {
+            0 => false,
+            1 => end > self.unchanged_end,
+            _ => true,
+        }
+    }
+
     fn move_to(&mut self, index: u64) {
         self.next = index;
         self.next_written = index;
@@ -91,6 +130,9 @@ impl TopicState {
             has_rival: false,
             reset_by: 0,
             is_displaced: false,
+            displaced_end: 0,
+            generation: 0,
+            unchanged_end: 0,
         };
         self.next_reader += 1;
         self.readers.insert(self.next_reader, reader);
@@ -107,8 +149,12 @@ impl TopicState {
 
     /// Records that a reader has asked for entries, and so knows of any reset.
     pub(crate) fn begin_read(&mut self, reader: u64) {
-        if let Some(reader) = self.readers.get_mut(&reader) {
+        if let Some(reader) = self.readers.get_mut(&reader)
+            && reader.is_displaced
+        {
             reader.is_displaced = false;
+            // A batch that was filled since the reset means the earlier entries too.
+            reader.begin_generation(0);
         }
     }
 
@@ -131,21 +177,29 @@ impl TopicState {
         let to = to.clamp(self.first, self.next);
         if let Some(reader) = self.readers.get_mut(&reader) {
             reader.move_to(to);
+            reader.displaced_end = 0;
         }
     }
 
     /// Checks that the cursor of a reader was not removed or reset, and that no rival has
-    /// acknowledged the entries before `upto`.
-    pub(crate) fn check_acknowledge(&self, reader: u64, upto: u64) -> Result<(), Error> {
+    /// acknowledged the entries before `upto`. A batch gives the `generation` in which it was
+    /// filled.
+    pub(crate) fn check_acknowledge(
+        &self,
+        reader: u64,
+        upto: u64,
+        generation: Option<u64>,
+    ) -> Result<(), Error> {
         let reader = self.reader(reader);
         let cursor = || String::from_utf8_lossy(&reader.name).into_owned();
         if reader.removed {
             return Err(Error::CursorRemoved { topic: self.name.to_string(), cursor: cursor() });
         }
-        if reader.is_displaced && upto > 0 {
+        let acknowledged = self.cursor(&reader.name).unwrap_or(self.first);
+        let generation = generation.unwrap_or(reader.generation);
+        if (reader.is_displaced && upto > 0) || reader.is_outdated(upto, generation, acknowledged) {
             return Err(Error::CursorReset { topic: self.name.to_string(), cursor: cursor() });
         }
-        let acknowledged = self.cursor(&reader.name).unwrap_or(self.first);
         if reader.has_rival && reader.unacknowledged < upto.min(reader.next).min(acknowledged) {
             return Err(Error::CursorOvertaken { topic: self.name.to_string(), cursor: cursor() });
         }
@@ -164,7 +218,7 @@ impl TopicState {
             });
         }
         // A reset claims no entries, so no rival can have overtaken it.
-        self.check_acknowledge(reader, 0)
+        self.check_acknowledge(reader, 0, None)
     }
 
     /// Checks the limit of cursors before the cursor `name` is created or updated.
@@ -186,7 +240,10 @@ impl TopicState {
             RecordKind::Truncate => {
                 self.removal_count += 1;
                 for reader in self.readers.values_mut() {
-                    reader.next = reader.next.min(self.next);
+                    if reader.next > self.next {
+                        reader.begin_generation(self.next);
+                        reader.next = self.next;
+                    }
                     reader.unacknowledged = reader.unacknowledged.min(self.next);
                 }
             }
@@ -207,8 +264,8 @@ impl TopicState {
     pub(super) fn revert_resets(&mut self, written: Lsn) {
         for reader in self.readers.values_mut().filter(|reader| reader.reset_by > written) {
             let stored = self.cursors.get(&reader.name).copied().unwrap_or(self.first);
-            reader.is_displaced |= reader.next != stored || reader.unacknowledged < reader.next;
-            reader.move_to(stored);
+            reader.is_displaced |= reader.next != stored;
+            reader.reset_to(stored);
         }
     }
 
@@ -219,8 +276,12 @@ impl TopicState {
         let end = self.written.entries.next();
         for reader in self.readers.values_mut() {
             reader.removed &= !self.cursors.contains_key(&reader.name);
-            reader.next = reader.next_written.min(end);
-            reader.next_written = reader.next;
+            let next = reader.next_written.min(end);
+            if next < reader.next {
+                reader.begin_generation(next);
+            }
+            reader.next = next;
+            reader.next_written = next;
             let acknowledged = self.cursors.get(&reader.name).copied();
             reader.unacknowledged = reader.unacknowledged.min(acknowledged.unwrap_or(0));
         }
@@ -265,8 +326,7 @@ impl LogState {
         let topic = self.topic_mut(operation.topic);
         for reader in topic.readers.values_mut() {
             if reader.name == operation.payload && !reader.removed {
-                reader.is_displaced |= reader.unacknowledged < reader.next;
-                reader.move_to(operation.index);
+                reader.reset_to(operation.index);
                 reader.reset_by = lsn;
             }
         }

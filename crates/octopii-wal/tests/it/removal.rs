@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use bytes::Bytes;
 use octopii_vfs::sim::{SimDisk as Disk, Survivors};
-use octopii_wal::{DumpItem, Error, Topic, WriteAheadLog, dump, salvage};
+use octopii_wal::{Cursor, DumpItem, Error, Topic, WriteAheadLog, dump, salvage};
 
 use crate::crash::options;
 
@@ -233,6 +233,54 @@ fn reset_rewinds_a_running_consumer_durably() {
 
     let recovered = open(&disk.after_crash(Survivors::Nothing));
     assert_eq!(recovered.topic("t").unwrap().cursors(), [("c".to_owned(), 2)]);
+}
+
+#[test]
+fn nothing_from_before_a_reset_acknowledges_the_replay() {
+    let log = open(&Disk::with_dir("/wal"));
+    let topic = fill(&log, "t", 10);
+    let effects = log.topic("effects").unwrap();
+    let mut consumer = topic.cursor("c").unwrap();
+    let batch_with = |consumer: &Cursor, upto| {
+        let mut batch = log.batch();
+        batch.append(&effects, "effect").ack(consumer, upto);
+        batch
+    };
+    let is_refused = |result| matches!(result, Err(Error::CursorReset { .. }));
+
+    consumer.next_batch(usize::MAX).unwrap();
+    let before = [batch_with(&consumer, 10), batch_with(&consumer, u64::MAX)];
+    topic.cursor("c").unwrap().reset(0).unwrap().wait().unwrap();
+    let unaware = batch_with(&consumer, 10);
+    assert_eq!(consumer.next_batch(1).unwrap()[0].0, 0);
+    assert!(is_refused(consumer.ack(10)));
+
+    consumer.next_batch(usize::MAX).unwrap();
+    for batch in before.into_iter().chain([unaware]) {
+        assert!(is_refused(log.commit(batch)));
+    }
+    assert_eq!((consumer.acknowledged(), effects.next_index()), (0, 0));
+
+    log.commit(batch_with(&consumer, 10)).unwrap().wait().unwrap();
+    assert_eq!((consumer.acknowledged(), effects.next_index()), (10, 1));
+}
+
+#[test]
+fn batch_from_before_a_truncation_acknowledges_no_replacement() {
+    let log = open(&Disk::with_dir("/wal"));
+    let topic = fill(&log, "t", 10);
+    let mut consumer = topic.cursor("c").unwrap();
+    consumer.next_batch(usize::MAX).unwrap();
+    let (mut half, mut all) = (log.batch(), log.batch());
+    half.ack(&consumer, 5);
+    all.ack(&consumer, 10);
+
+    topic.truncate(5).unwrap().wait().unwrap();
+    topic.append("replacement").unwrap().wait().unwrap();
+    assert_eq!(consumer.next_batch(usize::MAX).unwrap().len(), 1);
+    assert!(matches!(log.commit(all), Err(Error::CursorReset { .. })));
+    log.commit(half).unwrap().wait().unwrap();
+    assert_eq!(consumer.acknowledged(), 5);
 }
 
 #[test]
