@@ -53,19 +53,23 @@ pub(crate) async fn begin(
     };
     let last = log.get_log_state().await?.last_log_id;
     let vote = log.read_vote().await?;
-    let term =
-        last.map(|id| id.leader_id.term).max(vote.map(|vote| vote.leader_id.term)).unwrap_or(0) + 1;
+    let known = last.map(|id| id.leader_id.term).max(vote.map(|vote| vote.leader_id.term));
+    // The earlier cluster can have reached terms that this node does not know, but it has held less
+    // than one election per millisecond.
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    let term = (known.unwrap_or(0) + 1).max(now.as_millis() as u64);
     let leader_id = LeaderId { term, node_id };
     let index = last.map_or(0, |id| id.index + 1);
     let nodes = std::collections::BTreeMap::from([(node_id, Member { addr, incarnation })]);
     let membership = Membership::new(vec![[node_id].into()], nodes).map_err(io::Error::other)?;
     let end = LogId { leader_id, index: index + 1 };
-    let now = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64);
     let entries = [
         Entry { log_id: LogId { leader_id, index }, payload: EntryPayload::Membership(membership) },
         Entry {
             log_id: end,
-            payload: EntryPayload::Normal(EntryContent::SkipRevisions(Some(now))),
+            payload: EntryPayload::Normal(EntryContent::SkipRevisions(
+                Some(now.as_micros() as u64),
+            )),
         },
     ];
     log.save_committed(Some(end)).await?;

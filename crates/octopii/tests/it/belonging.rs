@@ -76,6 +76,28 @@ async fn new_cluster_ends_watches_leases_and_locks_and_gets_no_command() {
     second.shutdown().await;
 }
 
+/// The manual advises terms for fencing.
+#[simulated]
+async fn term_of_a_restored_cluster_is_above_all_earlier_ones() {
+    let configs = testing::configs(1);
+    let home = tempfile::tempdir().unwrap();
+    let start = async |name: &str| start(&configs[0], &home.path().join(name)).await;
+    let first = start("first").await;
+    let bytes = backup(&first).await;
+    let mut highest = first.consensus_status().unwrap().term;
+    first.shutdown().await;
+
+    for name in ["second", "third"] {
+        restore(&home.path().join(name), &mut &bytes[..]).unwrap();
+        let restored = start(name).await;
+        let term = restored.consensus_status().unwrap().term;
+        assert!(term > highest, "the term has gone from {highest} to {term}");
+        highest = term;
+        restored.shutdown().await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
 #[simulated]
 async fn client_follows_a_restore_but_not_a_cluster_that_was_restored_earlier() {
     let configs = testing::configs(1);

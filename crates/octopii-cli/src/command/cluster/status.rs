@@ -114,18 +114,24 @@ fn table(
     ClusterHealth { cluster, reports, verdict, has_majority, .. }: &ClusterHealth,
     output: Output,
 ) {
-    output.line(row([
-        "NODE",
-        "ADDRESS",
-        "ROLE",
-        "TERM",
-        "LAST LOG",
-        "APPLIED",
-        "LAG",
-        "FREE DISK",
-        "SENT",
-        "RECEIVED",
-    ]));
+    // After a restore, a term has 13 digits.
+    let terms = cluster.answering_at().map(|(_, node)| node.term.to_string().len());
+    let term_width = terms.fold(6, usize::max);
+    output.line(row(
+        [
+            "NODE",
+            "ADDRESS",
+            "ROLE",
+            "TERM",
+            "LAST LOG",
+            "APPLIED",
+            "LAG",
+            "FREE DISK",
+            "SENT",
+            "RECEIVED",
+        ],
+        term_width,
+    ));
     let number = |n: Option<u64>| n.map_or_else(|| "-".to_owned(), |n| n.to_string());
     for (addr, answer) in &cluster.answers {
         let member =
@@ -199,18 +205,21 @@ fn table(
         let role = if !has_majority && role == "leader" { "no quorum" } else { &role };
         let role = if is_revoked { "revoked" } else { role };
         output.result(
-            row([
-                &shown_id,
-                &addr,
-                role,
-                &term,
-                &last_log,
-                &applied,
-                &number(lag),
-                &free,
-                &sent,
-                &received,
-            ]),
+            row(
+                [
+                    &shown_id,
+                    &addr,
+                    role,
+                    &term,
+                    &last_log,
+                    &applied,
+                    &number(lag),
+                    &free,
+                    &sent,
+                    &received,
+                ],
+                term_width,
+            ),
             &object,
         );
     }
@@ -218,9 +227,10 @@ fn table(
 
 fn row(
     [node, addr, role, term, last_log, applied, lag, free, sent, received]: [&str; 10],
+    term_width: usize,
 ) -> String {
     format!(
-        "{node:<8} {addr:<21} {role:<11} {term:>6} {last_log:>10} {applied:>10} {lag:>8} {free:>11} {sent:>11} {received:>11}"
+        "{node:<8} {addr:<21} {role:<11} {term:>term_width$} {last_log:>10} {applied:>10} {lag:>8} {free:>11} {sent:>11} {received:>11}"
     )
 }
 
