@@ -361,3 +361,76 @@ async fn a_stream_without_a_first_response_counts_as_hanging() {
     }
     assert_eq!(failures, 1);
 }
+
+/// Starts servers whose method `work` takes as many milliseconds as its request says, and hangs on
+/// the server `hanging`.
+async fn workers(hanging: Option<usize>) -> Fleet {
+    Fleet::start(|at, router| {
+        router.register("work", move |_: Context, millis: u64| async move {
+            if hanging == Some(at) {
+                pending::<()>().await;
+            }
+            sleep(Duration::from_millis(millis)).await;
+            Ok(at)
+        });
+    })
+    .await
+}
+
+async fn work(fleet: &Fleet, millis: u64) -> usize {
+    fleet.client.call(&fleet.servers, "work", &millis, Duration::from_secs(3600)).await.unwrap()
+}
+
+#[simulated]
+async fn cancelled_calls_eject_no_server() {
+    for cancelled in [1, 2, 7, 8, 20] {
+        let fleet = workers(None).await;
+        let burst = async || BTreeSet::from_iter(join_all((0..90).map(|_| work(&fleet, 50))).await);
+        burst().await;
+
+        for _ in 0..cancelled {
+            timeout(Duration::from_secs(5), work(&fleet, 60_000)).await.unwrap_err();
+        }
+        burst().await;
+        assert_eq!(burst().await.len(), 3, "after {cancelled} cancelled calls");
+    }
+}
+
+#[simulated]
+async fn a_caller_with_its_own_time_limit_avoids_a_hanging_server() {
+    let fleet = workers(Some(1)).await;
+    let mut failures = 0;
+    let end = Instant::now() + Duration::from_secs(60);
+    while Instant::now() < end {
+        failures += usize::from(timeout(Duration::from_secs(2), work(&fleet, 200)).await.is_err());
+    }
+    assert!(failures <= 5, "{failures}");
+}
+
+#[simulated]
+async fn a_call_reaches_the_last_server_behind_several_silent_ones() {
+    let [caller, endpoints @ ..] = endpoints([(); 10].map(|()| Limits::default()));
+    let start = |(at, endpoint)| {
+        serve(endpoint, ServerOptions::default(), |router| {
+            router.register("who", move |_: Context, (): ()| ready(Ok(at)));
+        })
+    };
+    let _running = Vec::from_iter(endpoints.iter().enumerate().map(start));
+    let client = Client::new(&caller, StreamKind::Rpc);
+    // The deadline ends before the connections do.
+    let who = async |servers: &Servers| -> usize {
+        let options = CallOptions::new(Duration::from_secs(5)).idempotent();
+        client.call(servers, "who", &(), options).await.unwrap()
+    };
+    let lists = [(); 12].map(|()| Servers::new(endpoints.iter().map(Endpoint::local_addr)));
+    for (at, servers) in lists.iter().enumerate() {
+        for _ in 0..20 + at {
+            who(servers).await;
+        }
+    }
+
+    for endpoint in &endpoints[..8] {
+        endpoint.block(caller.local_addr());
+    }
+    assert_eq!(join_all(lists.iter().map(who)).await, [8; 12]);
+}

@@ -95,6 +95,8 @@ impl BalancedCall<'_> {
             None => Box::pin(self.wait_for_server()).await?,
         };
         loop {
+            // A caller's own timer for the same deadline ends a little earlier.
+            guard.overdue_at = prepared.end - (prepared.end - prepared.start()) / 10;
             span::record_server(&prepared.span, &guard.addr().into());
             let can_fail_over = self.has_run_left() && self.pool.has_spare(guard.addr());
             prepared.can_fail_over.store(can_fail_over, Ordering::Relaxed);
@@ -131,7 +133,7 @@ impl BalancedCall<'_> {
             }
             self.tried.push(guard.addr());
             drop(guard);
-            guard = match self.pick() {
+            guard = match Box::pin(self.pick_next()).await {
                 Some(guard) => guard,
                 None => Box::pin(self.next_round(status)).await?,
             };
@@ -139,8 +141,17 @@ impl BalancedCall<'_> {
         }
     }
 
-    fn pick(&self) -> Option<LoadGuard> {
-        self.pool.pick(self.attempt.executor().now(), self.class, &self.tried)
+    /// Returns a server that has not failed in this round. Waits for the probes of suspects.
+    async fn pick_next(&self) -> Option<LoadGuard> {
+        loop {
+            let changed = self.pool.changed.notified();
+            let awaits_probe = self.class.is_repeated && self.pool.has_suspect(&self.tried);
+            let guard = self.pool.pick(self.attempt.executor().now(), self.class, &self.tried);
+            if guard.is_some() || !awaits_probe {
+                return guard;
+            }
+            changed.await;
+        }
     }
 
     async fn wait_for_server(&mut self) -> Result<LoadGuard, Status> {
@@ -159,14 +170,19 @@ impl BalancedCall<'_> {
     ) -> Result<T, Status> {
         loop {
             let mut changed = pin!(server.changed.notified());
+            let mut others_changed = pin!(self.pool.changed.notified());
             let step = poll_fn(|cx| {
                 if let Poll::Ready(outcome) = sending.as_mut().poll(cx) {
                     return Poll::Ready(Some(outcome));
                 }
-                match self.reason_to_leave(server) {
-                    Some(status) => Poll::Ready(Some(Err(status))),
-                    None => changed.as_mut().poll(cx).map(|()| None),
+                let health = server.health();
+                if let Some(status) = self.reason_to_leave(server, health) {
+                    return Poll::Ready(Some(Err(status)));
                 }
+                if health == ServerHealth::Silent && others_changed.as_mut().poll(cx).is_ready() {
+                    return Poll::Ready(None);
+                }
+                changed.as_mut().poll(cx).map(|()| None)
             });
             if let Some(outcome) = step.await {
                 return outcome;
@@ -174,9 +190,9 @@ impl BalancedCall<'_> {
         }
     }
 
-    fn reason_to_leave(&self, server: &PooledServer) -> Option<Status> {
+    fn reason_to_leave(&self, server: &PooledServer, health: ServerHealth) -> Option<Status> {
         let prepared = self.attempt.prepared;
-        match server.health() {
+        match health {
             ServerHealth::Up => None,
             _ if prepared.progress.is_surely_unsent() => Some(
                 Status::new(
@@ -186,7 +202,7 @@ impl BalancedCall<'_> {
                 .declined(),
             ),
             ServerHealth::Dead => Some(server.lost_call()),
-            ServerHealth::Silent if self.has_run_left() && self.pool.has(ServerHealth::Up) => {
+            ServerHealth::Silent if self.has_run_left() && self.pool.has_confirmed() => {
                 Some(server.lost_call())
             }
             _ => None,
@@ -206,6 +222,7 @@ impl BalancedCall<'_> {
             return false;
         }
         self.runs += 1;
+        self.class.is_repeated = true;
         // The budget protects servers from an overload. The calls of a lost server only move their
         // load, and so do those of a server that takes up the offer of a failover.
         let client = self.attempt.client;

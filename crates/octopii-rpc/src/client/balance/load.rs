@@ -84,7 +84,7 @@ pub(super) struct ServerLoad {
     pub(super) in_flight: u32,
     pub(super) errors: ErrorRate,
     pub(super) is_ejected: bool,
-    /// Whether its latest calls have all failed.
+    /// Whether its latest calls have all failed, or were cancelled after an unusually long wait.
     pub(super) is_failing: bool,
     /// Number of the turn in which the server has last got a call of the method, or 0.
     pub(super) latest_turn: u64,

@@ -123,6 +123,21 @@ impl ServerPool {
         self.state.lock().servers.iter().any(|server| server.health() == health)
     }
 
+    /// Returns whether a server is up, and no suspect.
+    pub(super) fn has_confirmed(&self) -> bool {
+        self.state.lock().servers.iter().any(|server| {
+            let record = server.record.lock();
+            record.health == ServerHealth::Up && !record.is_suspect
+        })
+    }
+
+    /// Returns whether a server that is not among the `tried` ones awaits its probe.
+    pub(super) fn has_suspect(&self, tried: &[SocketAddr]) -> bool {
+        let state = self.state.lock();
+        let mut others = state.servers.iter().filter(|server| !tried.contains(&server.addr));
+        others.any(|server| server.record.lock().is_suspect)
+    }
+
     /// Returns whether another server than `current` may be up.
     pub(super) fn has_spare(&self, current: SocketAddr) -> bool {
         let state = self.state.lock();
@@ -160,8 +175,15 @@ impl ServerPool {
         health: ServerHealth,
         cause: Option<Status>,
     ) {
+        // What has cut off one server can have hit the idle ones too, and nobody has asked them.
+        // This comes first, so that no call moves to one of them.
+        let is_lost = matches!(health, ServerHealth::Silent | ServerHealth::Dead);
+        if is_lost && server.health() != health && !server.is_unused() {
+            self.state.lock().servers.iter().for_each(|other| other.suspect());
+        }
+
         let mut record = server.record.lock();
-        if record.health == health && record.cause == cause {
+        if record.health == health && record.cause == cause && !record.is_suspect {
             return;
         }
         tracing::debug!(server = %server.addr, ?health, cause = cause.as_ref().map(Status::to_string));

@@ -19,6 +19,9 @@ const TRIAL_TIME: Duration = Duration::from_secs(1);
 const TRIAL_CALLS: u64 = 512;
 /// After this number of failures in a row, a server is no better than one that has hung.
 const FAILING: u8 = 3;
+/// Number of unusually long calls that callers cancel one after the other, without any answer in
+/// between, before the server counts as hanging.
+const ABANDONED: u8 = 3;
 /// Number of methods beyond which their latencies are forgotten.
 const MAX_METHODS: usize = 1024;
 
@@ -52,6 +55,8 @@ pub(super) struct ServerRecord {
     pub(super) health: ServerHealth,
     /// Why the server is not up.
     pub(super) cause: Option<Status>,
+    /// Whether the server counts as up, but has not answered a probe since another one was lost.
+    pub(super) is_suspect: bool,
     pub(super) confirms_streams: bool,
     /// Unary calls in flight, and streams that are not open yet.
     pub(super) calls: u32,
@@ -71,8 +76,9 @@ impl ServerRecord {
             self.methods.clear();
         }
         if health == ServerHealth::Up && self.health == ServerHealth::Silent {
-            self.methods.values_mut().for_each(|history| history.ejection = None);
+            self.methods.values_mut().for_each(MethodHistory::forget_hangs);
         }
+        self.is_suspect = false;
         self.health = health;
     }
 }
@@ -86,6 +92,10 @@ struct MethodHistory {
     /// The latency of the successful calls alone. Timeouts must not make a timeout look usual.
     answers: LatencyEstimate,
     failures_in_a_row: u8,
+    /// Number of unusually long calls that were cancelled in turn since the latest answer.
+    abandoned: u8,
+    /// End of the latest of those calls.
+    abandoned_at: Option<Instant>,
     ejection: Option<Ejection>,
 }
 
@@ -97,7 +107,29 @@ impl MethodHistory {
 
     fn record_answer(&mut self) {
         self.failures_in_a_row = 0;
+        self.forget_hangs();
+    }
+
+    fn forget_hangs(&mut self) {
+        self.abandoned = 0;
         self.ejection = None;
+    }
+
+    /// Records that a caller has left long before its deadline. That is the caller's choice, unless
+    /// no call gets an answer from this server: many callers have a time limit of their own.
+    fn record_cancellation(&mut self, begun: Instant) {
+        let now = Instant::now();
+        if !self.answers.is_exceeded_by((now - begun).as_secs_f32()) {
+            return;
+        }
+        // One event can cancel many calls at once.
+        if self.abandoned_at.is_none_or(|previous| begun >= previous) {
+            self.abandoned = self.abandoned.saturating_add(1);
+            self.abandoned_at = Some(now);
+        }
+        if self.abandoned >= ABANDONED {
+            self.record_no_answer(begun);
+        }
     }
 
     /// Records the end of a call that has waited in vain since `begun`.
@@ -132,7 +164,7 @@ impl MethodHistory {
             }
             _ => {
                 self.record_fault();
-                self.ejection = None;
+                self.forget_hangs();
             }
         }
     }
@@ -149,6 +181,8 @@ pub(super) struct CallClass {
     /// The hash of its method.
     method: u64,
     pub(super) is_stream: bool,
+    /// Whether the call can have run already. Its attempts are limited, so it avoids suspects.
+    pub(super) is_repeated: bool,
 }
 
 impl CallClass {
@@ -157,7 +191,7 @@ impl CallClass {
         let method = method.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
         });
-        Self { method, is_stream }
+        Self { method, is_stream, is_repeated: false }
     }
 }
 
@@ -188,16 +222,32 @@ impl PooledServer {
         record.calls == 0 && record.streams == 0
     }
 
-    /// Returns `None` unless the server is up.
+    /// Asks for a probe if the server counts as up. Until that ends, repeated calls avoid it.
+    pub(super) fn suspect(&self) {
+        let mut record = self.record.lock();
+        if record.health == ServerHealth::Up {
+            record.is_suspect = true;
+            self.suspected.notify_one();
+        }
+    }
+
+    /// Returns `None` unless the server can take a call of this class.
     pub(super) fn load(&self, turn: BalancerTurn, class: CallClass) -> Option<ServerLoad> {
         let record = self.record.lock();
-        if record.health != ServerHealth::Up {
+        if record.health != ServerHealth::Up || (class.is_repeated && record.is_suspect) {
             return None;
         }
 
         let in_flight = if class.is_stream { record.streams } else { record.calls };
-        let Some(&MethodHistory { latest, latency, errors, ejection, failures_in_a_row, .. }) =
-            record.methods.get(&class.method)
+        let Some(&MethodHistory {
+            latest,
+            latency,
+            errors,
+            ejection,
+            failures_in_a_row,
+            abandoned,
+            ..
+        }) = record.methods.get(&class.method)
         else {
             return Some(ServerLoad { in_flight, ..ServerLoad::default() });
         };
@@ -209,7 +259,7 @@ impl PooledServer {
             in_flight,
             errors,
             is_ejected,
-            is_failing: failures_in_a_row >= FAILING,
+            is_failing: failures_in_a_row >= FAILING || abandoned > 0,
             latest_turn: latest.number,
             latency,
         })
@@ -232,6 +282,8 @@ impl PooledServer {
             errors: ErrorRate::default(),
             answers: LatencyEstimate::default(),
             failures_in_a_row: 0,
+            abandoned: 0,
+            abandoned_at: None,
             ejection: None,
         };
         record.methods.entry(class.method).or_insert(new).latest = turn;
@@ -239,6 +291,7 @@ impl PooledServer {
             server: Arc::clone(self),
             confirms_streams: record.confirms_streams,
             since: turn.at,
+            overdue_at: turn.at,
             is_counted: true,
             class,
         }
@@ -257,6 +310,8 @@ pub(in crate::client) struct LoadGuard {
     pub(super) server: Arc<PooledServer>,
     pub(super) confirms_streams: bool,
     since: Instant,
+    /// From this time on, a call that ends without an answer has missed its deadline.
+    pub(super) overdue_at: Instant,
     /// Whether the guard still counts among the [`calls`](ServerRecord::calls).
     is_counted: bool,
     class: CallClass,
@@ -354,7 +409,11 @@ impl Drop for LoadGuard {
             if !self.class.is_stream
                 && let Some(history) = record.methods.get_mut(&self.class.method)
             {
-                history.record_no_answer(self.since);
+                if Instant::now() >= self.overdue_at {
+                    history.record_no_answer(self.since);
+                } else {
+                    history.record_cancellation(self.since);
+                }
                 history.latency.record_at_least(self.since.elapsed().as_secs_f32());
                 // A server that hangs would otherwise have the fewest errors.
                 history.errors.record(true);

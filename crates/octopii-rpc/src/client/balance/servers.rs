@@ -24,12 +24,14 @@ use crate::status::{Code, Status};
 ///   server on which handlers keep failing. A server that refuses streams, or answers with any
 ///   other error, clearly more often than another gets at most its even share.
 /// - **Outages.** Calls avoid a server that drains, has a closed port, or has not answered for half
-///   a second. It gets calls again when it answers a probe. While no server is available, a call
+///   a second. It gets calls again when it answers a probe. If calls are lost with it, all other
+///   servers get a probe too, and those calls move only to one that has answered. While no server is available, a call
 ///   waits, and fails with [`Code::Unavailable`] at its deadline.
-/// - **Hanging methods.** If a call gets no answer after an unusually long wait, further calls of
-///   that method avoid its server for four times that wait. The pause doubles with each failed
-///   trial, up to 64 waits or a minute, and a success ends it. It does not apply while all other
-///   servers fail.
+/// - **Hanging methods.** If a call reaches its deadline after an unusually long wait, further
+///   calls of that method avoid its server for four times that wait. The pause doubles with each
+///   failed trial, up to 64 waits or a minute, and a success ends it. It does not apply while all
+///   other servers fail. A call that you cancel earlier has that effect only if it is the third
+///   such call in a row, and the other servers answer.
 /// - **Retries.** Any call moves to another server if it was not sent, or was refused before its
 ///   handler ran. A layer keeps a call from moving with a code that is not retryable, with details,
 ///   or with [`Advice::After`](crate::Advice::After). An
