@@ -35,7 +35,7 @@ use tokio::sync::Semaphore;
 use self::protocol::chunk::{LARGE, PACKS};
 use self::receiver::incoming_files::{LargeFilePolicy, PackChunkPolicy, TreeSessions};
 use crate::ReceivePolicy;
-use crate::receiver::state::Receivers;
+use crate::receiver::state::{InstalledPolicy, Receivers};
 
 pub(crate) use fanout::send_to_all;
 #[cfg(feature = "fuzzing")]
@@ -66,7 +66,8 @@ impl IncomingTrees {
         ];
         for (purpose, policy) in policies {
             // The directory transfer holds a slot of the service until these chunks end.
-            receiver.install(purpose, policy, Some(Arc::clone(&sessions) as _));
+            let parents = Some(Arc::clone(&sessions) as _);
+            receiver.install(purpose, InstalledPolicy { policy, handler: None, parents });
         }
         Self {
             receivers: Arc::clone(receivers),

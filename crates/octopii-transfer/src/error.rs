@@ -60,8 +60,9 @@ pub enum SourceError {
 /// Error of a transfer.
 ///
 /// After an error, the receiver of a chunk has no file under the final name. The exceptions are
-/// [`OutcomeUnknown`](Self::OutcomeUnknown), [`Unfinished`](Self::Unfinished) and
-/// [`ReplicaBehind`](Self::ReplicaBehind).
+/// [`OutcomeUnknown`](Self::OutcomeUnknown), [`Unfinished`](Self::Unfinished),
+/// [`ReplicaBehind`](Self::ReplicaBehind), and the failure of a
+/// [handler](crate::Transfer::receive_with).
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {

@@ -61,6 +61,7 @@ pub(crate) const MAX_LINK_DESTS: usize = 20;
 pub(crate) const MAX_LINK_DEST: usize = 4095;
 
 pub(crate) type OnMixed = Arc<dyn Fn() + Send + Sync>;
+type OnHashed = Arc<dyn Fn(Digest) + Send + Sync>;
 type OnEntry = Arc<dyn Fn(SocketAddr, &Path, &EntryOutcome) + Send + Sync>;
 type OnResult = Arc<dyn Fn(SocketAddr, Result<Receipt, TransferError>) + Send + Sync>;
 type OnPath = Arc<dyn Fn(SocketAddr, &Path) + Send + Sync>;
@@ -98,6 +99,7 @@ macro_rules! options {
             pub(crate) on_corrected: Option<OnPath>,
             pub(crate) on_current: Option<OnPath>,
             pub(crate) on_mixed: Option<OnMixed>,
+            pub(crate) on_hashed: Option<OnHashed>,
             pub(crate) on_result: Option<OnResult>,
             pub(crate) on_arrived: Option<OnArrived>,
             pub(crate) file_retries: Option<u32>,
@@ -114,6 +116,7 @@ macro_rules! options {
                     file_retries: None,
                     is_part_of_directory: false,
                     hash_cache: HashCache::default(),
+                    on_hashed: None,
                     on_result: None,
                     on_arrived: None,
                     on_progress: None, on_entry: None, on_corrected: None, on_current: None, on_mixed: None,
@@ -326,8 +329,16 @@ impl TransferPlan {
         self
     }
 
+    /// Sets the callback for the SHA-256 of a single file as it was read, before the receiver
+    /// judges it.
+    #[doc(hidden)]
+    pub fn on_hashed(&mut self, callback: OnHashed) -> &mut Self {
+        self.on_hashed = Some(callback);
+        self
+    }
+
     /// Sets the callback for the result of one of several peers, which need not wait for the
-    /// others. It misses the errors that precede the transfer.
+    /// others. It misses the errors that precede the transfer, and gets the results after a quorum.
     #[doc(hidden)]
     pub fn on_result(&mut self, callback: OnResult) -> &mut Self {
         self.on_result = Some(callback);

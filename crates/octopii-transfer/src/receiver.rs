@@ -2,6 +2,7 @@
 //! from other receivers, and serves them.
 
 pub(crate) mod admission;
+pub(crate) mod delivery;
 pub(crate) mod early_acks;
 pub(crate) mod local;
 pub(crate) mod openings;

@@ -28,9 +28,10 @@ use crate::directory::sender::source_dir::SourceDir;
 use crate::directory::{self, IncomingTrees, TreePolicy};
 use crate::fanout::unfinished::UnfinishedTransfers;
 use crate::plan::class_of;
+use crate::receiver::delivery::ChunkHandler;
 use crate::receiver::openings::Openings;
 use crate::receiver::policy::panicked;
-use crate::receiver::state::ReceiverState;
+use crate::receiver::state::{InstalledPolicy, ReceiverState};
 use crate::receiver::{local, session};
 use crate::reconnect::Reconnect;
 use crate::sender::checkpoints;
@@ -132,9 +133,47 @@ impl Transfer {
     /// Offers of a purpose without a policy are refused. In the background, the service removes
     /// partial files that a crashed process has left in the directories of the policy.
     pub fn receive(&self, purpose: &str, policy: impl ReceivePolicy) {
+        self.install(purpose, Arc::new(policy), None);
+    }
+
+    /// Like [`receive`](Self::receive), but a transfer succeeds only when `handler` accepts its
+    /// chunk. The handler gets each chunk when it is verified and stored, even if the receiver had
+    /// the file before. The sender waits for it at every [level](crate::AckLevel).
+    ///
+    /// The sender gets a refusal as [`TransferError::PeerFailed`]. [`Refusal::rejected`] is final,
+    /// and [`FailureCode::Busy`] is [retryable](TransferError::is_retryable). A panic fails the
+    /// transfer too. A refused file stays, unless the handler removes it. After a lost connection
+    /// or a crash, the handler can get a chunk again.
+    ///
+    /// Handlers run on the executor of the service, and must not block it. A chunk counts towards
+    /// [`max_incoming`](TransferOptions::max_incoming) and
+    /// [`max_memory`](TransferOptions::max_memory) until its handler returns, so a slow handler
+    /// holds the senders back. A handler is dropped when the service ends, or after 20
+    /// [idle timeouts](TransferOptions::idle_timeout) plus a second per 4 MiB.
+    pub fn receive_with<F>(
+        &self,
+        purpose: &str,
+        policy: impl ReceivePolicy,
+        handler: impl Fn(ReceivedChunk) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = Result<(), Refusal>> + Send + 'static,
+    {
+        self.install(
+            purpose,
+            Arc::new(policy),
+            Some(Arc::new(move |chunk| handler(chunk).boxed())),
+        );
+    }
+
+    fn install(
+        &self,
+        purpose: &str,
+        policy: Arc<dyn ReceivePolicy>,
+        handler: Option<ChunkHandler>,
+    ) {
         let receiver = Arc::clone(self.receiver());
-        let policy: Arc<dyn ReceivePolicy> = Arc::new(policy);
-        receiver.install(purpose, Arc::clone(&policy), None);
+        let installed = InstalledPolicy { policy: Arc::clone(&policy), handler, parents: None };
+        receiver.install(purpose, installed);
         let sweep = move || {
             policy.directories().iter().for_each(|dir| receiver.sweeper.sweep_once(dir, &[]));
         };

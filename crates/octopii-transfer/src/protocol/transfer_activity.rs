@@ -29,6 +29,12 @@ const MIN_ARRIVAL: u64 = 64 << 10;
 /// The longest time that a block can therefore take, in idle timeouts.
 const SLOWEST_BLOCK: u64 = PATIENCE as u64 * (MAX_BLOCK as u64 / MIN_ARRIVAL);
 
+/// Returns the time for which a receiver can work on this number of bytes without a result.
+pub(crate) fn work_limit(idle: Duration, bytes: u64) -> Duration {
+    let disk = Duration::from_secs(bytes / SLOW_DISK);
+    idle.saturating_mul(WORK_PATIENCE).saturating_add(disk)
+}
+
 /// Activity of both sides, as observed by one of them.
 #[derive(Debug, Default)]
 pub(crate) struct TransferActivity {
@@ -197,8 +203,7 @@ impl TransferActivity {
                 let now = self.advanced.count();
                 rounds = if now == seen { rounds + 1 } else { 1 };
                 seen = now;
-                let disk = Duration::from_secs(under_way() / SLOW_DISK);
-                let patience = idle.saturating_mul(WORK_PATIENCE).saturating_add(disk);
+                let patience = work_limit(idle, under_way());
                 if idle.saturating_mul(rounds) >= patience {
                     return patience;
                 }

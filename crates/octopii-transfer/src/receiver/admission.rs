@@ -8,6 +8,7 @@ use octopii_transport::{Backoff, Connection, Right};
 use tokio::time::{sleep, timeout};
 
 use crate::protocol::{Acceptance, OfferBody};
+use crate::receiver::delivery::ChunkHandler;
 use crate::receiver::openings::OpeningPermit;
 use crate::receiver::partial::journal::{JournalHeader, SMALLEST_BLOCK};
 use crate::receiver::partial::name::PartialName;
@@ -15,7 +16,9 @@ use crate::receiver::partial::resume_claims::ResumeClaim;
 use crate::receiver::policy::notify;
 use crate::receiver::preparation::{AdmittedOffer, PreparedContent, PreparedDestination};
 use crate::receiver::relay::store::RelayedChunkGuard;
-use crate::receiver::state::{ReceiverState, Receivers, TransferSlot, receiver_for};
+use crate::receiver::state::{
+    InstalledPolicy, ReceiverState, Receivers, TransferSlot, receiver_for,
+};
 use crate::receiver::status::status_registry::StatusRegistration;
 use crate::tracker::{TrackedTransfer, TransferDescription};
 use crate::warnings::Warnings;
@@ -41,6 +44,7 @@ pub(crate) struct ReceiveSession {
     pub(crate) slot: TransferSlot,
     pub(crate) offer: Arc<Offer>,
     pub(crate) policy: Arc<dyn ReceivePolicy>,
+    pub(crate) handler: Option<ChunkHandler>,
     /// The SHA-256 that the policy requires of new content.
     pub(crate) required_digest: Option<Digest>,
     /// Present if other receivers can fetch the content from this node.
@@ -75,8 +79,8 @@ pub(crate) async fn accept(
 
     let shared = receiver_for(receivers, &offer);
     let accepted = admit(shared, body, &offer, connection, permit).await;
-    if let (Err(refusal), Ok(policy)) = (&accepted, shared.policy(&offer.purpose)) {
-        notify(|| policy.refused(&offer, refusal));
+    if let (Err(refusal), Ok(installed)) = (&accepted, shared.policy(&offer.purpose)) {
+        notify(|| installed.policy.refused(&offer, refusal));
     }
     accepted.map_err(|refusal| shared.early_acks.explain(offer.peer.node_id, refusal))
 }
@@ -99,8 +103,14 @@ async fn admit(
     loop {
         // The space can become free between the refusal and the second question.
         let mut could_free_space = may_free_space();
-        let accepting =
-            try_accept(shared, body, Arc::clone(offer), permit.take(), &mut could_free_space);
+        let accepting = try_accept(
+            shared,
+            body,
+            connection,
+            Arc::clone(offer),
+            permit.take(),
+            &mut could_free_space,
+        );
         let disk_full = match accepting.await {
             Err(refusal) if refusal.code == FailureCode::StorageFull => refusal,
             decided => return decided,
@@ -134,7 +144,7 @@ async fn check_right_to_send(
         return Ok(());
     }
 
-    let policy = shared.policy(&offer.purpose)?;
+    let policy = shared.policy(&offer.purpose)?.policy;
     let offer = Arc::clone(offer);
     let rights = connection.rights().clone();
     let is_admitted =
@@ -160,26 +170,31 @@ async fn sweep_for_space(shared: &Arc<ReceiverState>, offer: &Arc<Offer>, body: 
 async fn try_accept(
     shared: &Arc<ReceiverState>,
     body: &OfferBody,
+    connection: &Connection,
     offer: Arc<Offer>,
     permit: Option<OpeningPermit>,
     could_free_space: &mut bool,
 ) -> Result<AcceptedChunk, Refusal> {
-    let policy = shared.policy(&offer.purpose)?;
+    let InstalledPolicy { policy, handler, .. } = shared.policy(&offer.purpose)?;
     let can_resume =
         body.size.is_some() && body.block_size >= SMALLEST_BLOCK && !policy.is_dry_run();
-    let about = match body.resume {
+    let mut about = match body.resume {
         Some(key) if can_resume => {
             Some(JournalHeader { key, size: body.size, block_size: body.block_size })
         }
         _ => None,
     };
 
-    let busy =
-        || Refusal::new(FailureCode::Busy, "an earlier transfer of this content is still running");
-    let claim = match body.resume {
-        None => None,
-        Some(key) => Some(shared.claims.claim(key, HANDOVER).await.ok_or_else(busy)?),
-    };
+    let mut claim = None;
+    if let Some(key) = body.resume {
+        let claiming = shared.claims.claim(key, offer.id, connection);
+        let message = "an earlier transfer of this content is still running";
+        let busy = |_| Refusal::new(FailureCode::Busy, message);
+        claim = timeout(HANDOVER, claiming).await.map_err(busy)?;
+    }
+    if claim.is_none() {
+        about = None;
+    }
     // An offer can overtake the cancellation of an earlier attempt with the same id.
     let earlier_attempt = shared.registry.until_inactive(offer.peer.node_id, offer.id);
     timeout(HANDOVER, earlier_attempt).await.map_err(|_| duplicate_id())?;
@@ -197,6 +212,7 @@ async fn try_accept(
     let admitted = Box::new(AdmittedOffer {
         shared: Arc::clone(&shared),
         policy: Arc::clone(&policy),
+        has_handler: handler.is_some(),
         offer: Arc::clone(&offer),
         body: body.clone(),
         resume: about,
@@ -220,6 +236,7 @@ async fn try_accept(
         slot,
         offer,
         policy,
+        handler,
         required_digest,
         relay_offer,
         claim,

@@ -12,12 +12,14 @@ use tokio::time::timeout;
 use crate::protocol::sample::sample;
 use crate::protocol::{OfferExtension, RepairSpan};
 use crate::receiver::admission::track;
+use crate::receiver::delivery::{deliver, pass_to_policy};
 use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
 use crate::receiver::policy::notify;
-use crate::receiver::state::ReceiverState;
-use crate::receiver::write::destination::{FinishedChunk, OpenDestination, OpenOutcome};
+use crate::receiver::state::{InstalledPolicy, ReceiverState};
+use crate::receiver::write::destination::{OpenDestination, OpenOutcome};
 use crate::receiver::write::existing_file::{ExistingFile, OfferedFile};
-use crate::receiver::write::storage::AnnouncedContent;
+use crate::receiver::write::finished_chunk::FinishedChunk;
+use crate::receiver::write::storage::{AnnouncedContent, StorageResources};
 use crate::receiver::write::verifier::BlockVerifier;
 use crate::{
     AckLevel, Destination, Digest, Existing, FailureCode, Offer, ReceivePolicy, ReceivedChunk,
@@ -38,7 +40,7 @@ pub(crate) async fn receive(
     must_be_new: bool,
     content: LocalContent,
 ) -> Result<ReceivedChunk, Refusal> {
-    let policy = shared.policy(&offer.purpose)?;
+    let InstalledPolicy { policy, handler, .. } = shared.policy(&offer.purpose)?;
     let offer = Arc::new(offer);
     let slot = shared.take_slot(&offer)?;
     let shared = shared.holding(&slot);
@@ -54,43 +56,55 @@ pub(crate) async fn receive(
     };
     let (sink, stored) = store(&shared, report, &offer, sink, content).await;
     let digest = Digest(sink.checker.hasher.digest());
-    let lock = {
-        let mut uploads = shared.uploads.lock();
-        uploads.retain(|_, lock| Arc::strong_count(lock) > 1);
-        Arc::clone(uploads.entry((offer.name.clone(), digest)).or_default())
-    };
-    // A repetition can arrive while the first upload is being synced. It must wait for that file to
-    // find it.
-    let _turn = lock.lock().await;
     let (sink, same) = match stored.is_ok() && !must_be_new {
         true => find_same(&shared, destination, sink).await,
         false => (sink, None),
     };
+
     let state = Arc::clone(&shared);
+    let deciding = Arc::clone(&policy);
+    let offered = Arc::clone(&offer);
     // Dropping the sink removes its file, which blocks too.
-    let finishing = shared.executor.blocking(move || {
-        let finished = stored.and_then(|()| {
-            match [expected, policy.required_digest(&offer)]
-                .into_iter()
-                .flatten()
-                .find(|other| *other != digest)
-            {
-                Some(other) => Err(TransferError::DigestMismatch(format!(
-                    "the content has the SHA-256 {digest}, not {other}"
-                ))),
-                None => match same.filter(|same| same.digest == digest) {
-                    Some(same) => same.finish(digest, AckLevel::Durable, &state.failed_syncs),
-                    None => sink.finish(digest),
-                },
+    let finish = move || {
+        stored?;
+        check_digest(digest, expected)?;
+        check_digest(digest, deciding.required_digest(&offered))?;
+        if let Some(same) = same.filter(|same| same.digest == digest) {
+            match same.finish(digest, AckLevel::Durable, &state.failed_syncs) {
+                // Another upload has just replaced that file.
+                Err(error) if error.to_peer().code == FailureCode::Busy => {}
+                finished => return finished,
             }
-        });
-        let FinishedChunk { location, digest, level, size, reservation: _held } =
-            finished.inspect_err(|error| notify(|| policy.failed(&offer, error)))?;
-        let received = ReceivedChunk { offer: Offer::clone(&offer), location, digest, level, size };
-        notify(|| policy.received(received.clone()));
-        Ok::<_, TransferError>(received)
-    });
-    finishing.await.inspect(|_| tracked.end(true)).map_err(|error| error.to_peer())
+        }
+        sink.finish(digest, &state.failed_syncs)
+    };
+    let consuming = Arc::clone(&policy);
+    let offered = Arc::clone(&offer);
+    let conclude = move |chunk: FinishedChunk| {
+        let received = chunk.to_received(&offered);
+        pass_to_policy(&*consuming, &offered, chunk, false).map(|()| received)
+    };
+
+    match deliver(&shared, &offer, handler.as_ref(), finish, conclude).await {
+        Ok(received) => {
+            tracked.end(true);
+            Ok(received)
+        }
+        Err(error) => {
+            let refusal = error.to_peer();
+            shared.executor.blocking(move || notify(|| policy.failed(&offer, &error))).await;
+            Err(refusal)
+        }
+    }
+}
+
+fn check_digest(digest: Digest, expected: Option<Digest>) -> Result<(), TransferError> {
+    match expected {
+        Some(other) if other != digest => Err(TransferError::DigestMismatch(format!(
+            "the content has the SHA-256 {digest}, not {other}"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Asks the policy for the destination, and opens it. Blocks.
@@ -151,7 +165,7 @@ fn open(
 async fn find_same(
     shared: &Arc<ReceiverState>,
     destination: Destination,
-    sink: Box<OpenDestination>,
+    mut sink: Box<OpenDestination>,
 ) -> (Box<OpenDestination>, Option<Box<ExistingFile>>) {
     let Destination::File { dir, name, existing } = destination else { return (sink, None) };
     let state = Arc::clone(shared);
@@ -167,7 +181,9 @@ async fn find_same(
         let name = decode_name(&name);
         let offered =
             OfferedFile { dir: &dir, name: &name, existing, size, extension, archived: None };
-        (sink, ExistingFile::search(&state.resources, offered, &state.failed_syncs))
+        sink.offered = Some(extension);
+        let StorageResources { vfs, latest_numbers, .. } = &state.resources;
+        (sink, ExistingFile::search(vfs, latest_numbers, offered, &state.failed_syncs))
     });
     match searching.await {
         (sink, Some(similar)) => (sink, similar.hash(&shared.executor).await),

@@ -93,8 +93,9 @@ pub struct ReceivedChunk {
 /// All methods except `progress` run on blocking threads, possibly several at once. For each
 /// transfer, `accept` is called first, then `received` or `failed`.
 ///
-/// A panic during the decision refuses the transfer. A panic in `progress`, `received` or `failed`
-/// is only logged.
+/// A panic during the decision refuses the transfer. A panic in `progress` or `failed` is only
+/// logged. To await something before the acknowledgement, or to refuse a complete chunk, use
+/// [`Transfer::receive_with`](crate::Transfer::receive_with).
 pub trait ReceivePolicy: Send + Sync + 'static {
     /// Accepts or refuses an offer. The sender receives the message of the refusal.
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal>;
@@ -132,11 +133,12 @@ pub trait ReceivePolicy: Send + Sync + 'static {
     /// [`AckLevel::Received`]. If the node crashes in between, the file exists, but the sender has
     /// no acknowledgement.
     ///
-    /// A panic is logged. The receiver acknowledges the chunk all the same, because it is stored.
+    /// A panic is logged. The receiver acknowledges a file all the same, because it is stored. A
+    /// chunk in memory fails, unless it is acknowledged already.
     fn received(&self, received: ReceivedChunk);
 
-    /// Called when an accepted transfer has failed. At most a partial file is left, from
-    /// which the sender can resume.
+    /// Called when an accepted transfer has failed. At most a partial file is left, from which the
+    /// sender can resume, or the file that a handler has refused.
     fn failed(&self, offer: &Offer, error: &TransferError) {
         let _ = (offer, error);
     }

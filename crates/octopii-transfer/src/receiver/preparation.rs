@@ -41,6 +41,8 @@ const OPEN_PERIOD: Duration = Duration::from_millis(50);
 pub(super) struct AdmittedOffer {
     pub(super) shared: Arc<ReceiverState>,
     pub(super) policy: Arc<dyn ReceivePolicy>,
+    /// Whether the application can still refuse the complete chunk.
+    pub(super) has_handler: bool,
     pub(super) offer: Arc<Offer>,
     pub(super) body: OfferBody,
     /// Present if the transfer can be resumed.
@@ -102,15 +104,13 @@ impl AdmittedOffer {
             let destination = self.ask_policy()?;
             caller.check_waits().map_err(|e| self.refusal(&e))?;
             let decision = self.decide(destination)?;
-            let state = match self.search_similar(&decision) {
-                Some(file) => DestinationState::HasSimilar(file),
-                None => self.open(&decision, &caller).map_err(|e| self.refusal(&e))?,
-            };
+            let state = self.search_or_open(&decision, &caller).map_err(|e| self.refusal(&e))?;
             Ok((self, decision, state))
         };
         let (mut admitted, decision, mut state) = executor.blocking(deciding).await?;
 
         let mut attempts = 0;
+        let mut has_compared = false;
         let mut sink = loop {
             match state {
                 DestinationState::Open(sink) => break sink,
@@ -121,6 +121,7 @@ impl AdmittedOffer {
                         file.metadata.warnings = admitted.warnings;
                         return Ok(offer_existing(file, decision.level));
                     }
+                    has_compared = true;
                 }
                 DestinationState::InUse => {
                     attempts += 1;
@@ -135,9 +136,15 @@ impl AdmittedOffer {
 
             let decision = decision.clone();
             let (caller, _waiting) = oneshot::channel();
-            let opening = move || match admitted.open(&decision, &CallerLiveness(caller)) {
-                Ok(state) => Ok((admitted, state)),
-                Err(e) => Err(admitted.refusal(&e)),
+            let opening = move || {
+                let caller = CallerLiveness(caller);
+                let state = if has_compared {
+                    admitted.open(&decision, &caller)
+                } else {
+                    admitted.search_or_open(&decision, &caller)
+                };
+                let state = state.map_err(|e| admitted.refusal(&e))?;
+                Ok((admitted, state))
             };
             (admitted, state) = executor.blocking(opening).await?;
         };
@@ -153,7 +160,11 @@ impl AdmittedOffer {
         self.resources.apply_reserve_of(&*self.policy);
         let Self { policy, offer, body, warnings, .. } = &*self;
         let required_digest = policy.required_digest(offer);
-        let level = level(&destination, body.ack, policy.least_ack(), policy.syncs_later(offer))?;
+        let mut least = policy.least_ack();
+        if self.has_handler {
+            least = least.max(AckLevel::Verified);
+        }
+        let level = level(&destination, body.ack, least, policy.syncs_later(offer))?;
         let archived = body.inode.clone().map(|inode| {
             let rules = ArchiveRules::new(policy.is_privileged(offer), 0o777, Arc::clone(warnings));
             rules.admit(inode, Path::new(""))
@@ -205,6 +216,20 @@ impl AdmittedOffer {
         }
     }
 
+    fn search_or_open(
+        &self,
+        decision: &PolicyDecision,
+        caller: &CallerLiveness,
+    ) -> Result<DestinationState, TransferError> {
+        if let Some(file) = self.search_similar(decision) {
+            return Ok(DestinationState::HasSimilar(file));
+        }
+        // An equal file can have taken the name since the search.
+        self.open(decision, caller).or_else(|error| {
+            self.search_similar(decision).map(DestinationState::HasSimilar).ok_or(error)
+        })
+    }
+
     fn search_similar(&self, decision: &PolicyDecision) -> Option<SimilarFile> {
         let Destination::File { dir, name, existing } = &decision.destination else { return None };
         let offered = OfferedFile {
@@ -215,7 +240,8 @@ impl AdmittedOffer {
             extension: self.body.extension?,
             archived: decision.archived.clone(),
         };
-        ExistingFile::search(&self.resources, offered, &self.shared.failed_syncs)
+        let StorageResources { vfs, latest_numbers, .. } = &self.resources;
+        ExistingFile::search(vfs, latest_numbers, offered, &self.shared.failed_syncs)
     }
 
     fn open(
@@ -248,6 +274,7 @@ impl AdmittedOffer {
             sink.checker.hash_cache = parents.hash_cache(&self.offer);
         }
         sink.checker.older = older;
+        sink.offered = self.body.extension;
         sink.archived = decision.archived.clone();
         sink.warnings = Arc::clone(&self.warnings);
         Ok(DestinationState::Open(sink))

@@ -21,6 +21,7 @@ use crate::protocol::relay::FetchMessage;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::{self, AckLevel, Acknowledgement, OfferBody, Tag};
 use crate::receiver::admission::{AcceptedChunk, ReceiveSession, accept};
+use crate::receiver::delivery::{deliver, pass_to_policy};
 use crate::receiver::openings::OpeningPermit;
 use crate::receiver::policy::{notify, panicked};
 use crate::receiver::preparation::PreparedContent;
@@ -28,13 +29,11 @@ use crate::receiver::relay::{self, store::RelayedChunkGuard};
 use crate::receiver::replies::{ReplyTask, answer_and_finish, respond};
 use crate::receiver::state::{ReceiverState, Receivers};
 use crate::receiver::status::finished::FinishedTransfer;
-use crate::receiver::write::destination::{FinishedChunk, OpenDestination};
+use crate::receiver::write::destination::OpenDestination;
 use crate::receiver::write::existing_file::ExistingFile;
+use crate::receiver::write::finished_chunk::FinishedChunk;
 use crate::tracker::count_refusal;
-use crate::{
-    Digest, FailureCode, Location, Offer, ReceivedChunk, Refusal, TransferError, TransferId,
-    encode_name,
-};
+use crate::{Digest, FailureCode, Location, Refusal, TransferError, TransferId, encode_name};
 
 /// Interval of progress messages before an offer is accepted.
 const DECISION_PERIOD: Duration = Duration::from_secs(1);
@@ -167,7 +166,7 @@ impl CompleteContent {
     /// Compares the digest, and gives a file its final name. Blocks.
     fn finish(self, shared: &ReceiverState) -> Result<FinishedChunk, TransferError> {
         match self {
-            Self::New { sink, digest } => sink.finish(digest),
+            Self::New { sink, digest } => sink.finish(digest, &shared.failed_syncs),
             Self::Existing { file, digest, level } => {
                 file.finish(digest, level, &shared.failed_syncs)
             }
@@ -254,17 +253,17 @@ impl AcceptedChunk {
 }
 
 impl StoredStage {
-    /// Finishes the chunk, passes it to the policy and records it.
+    /// Finishes the chunk, passes it to the application and records it.
     async fn publish(self, shared: &Arc<ReceiverState>) -> PublishedStage {
         let Self { session, reply_task, last, result } = self;
         let service = Arc::clone(shared);
         let offer = Arc::clone(&session.offer);
         let policy = Arc::clone(&session.policy);
         let expects_name = session.expects_name;
-        let publish = move |content: CompleteContent| {
-            let FinishedChunk { location, digest, level, size, reservation: _held } =
-                content.finish(&service)?;
-            let name = match &location {
+        let is_acknowledged = last.is_none();
+        let conclude = move |chunk: FinishedChunk| {
+            let FinishedChunk { digest, level, size, .. } = chunk;
+            let name = match &chunk.location {
                 Location::File(path) if expects_name => {
                     // An older sender offers and accepts only UTF-8.
                     let is_encoded = offer.name.as_ref().is_some_and(|name| name.contains('\0'));
@@ -274,9 +273,7 @@ impl StoredStage {
                 }
                 _ => None,
             };
-            let received =
-                ReceivedChunk { offer: Offer::clone(&offer), location, digest, level, size };
-            notify(|| policy.received(received));
+            pass_to_policy(&*policy, &offer, chunk, is_acknowledged)?;
             if let (AckLevel::Durable, Some(outcomes)) = (level, &service.outcomes) {
                 let outcome =
                     FinishedTransfer { peer: offer.peer.node_id, id: offer.id, size, digest };
@@ -291,7 +288,11 @@ impl StoredStage {
             Ok(Acknowledgement { level, size, digest, name })
         };
         let result = match result {
-            Ok(content) => shared.executor.blocking(move || publish(content)).await,
+            Ok(content) => {
+                let service = Arc::clone(shared);
+                let finish = move || content.finish(&service);
+                deliver(shared, &session.offer, session.handler.as_ref(), finish, conclude).await
+            }
             Err(error) => Err(error),
         };
         PublishedStage { session, reply_task, last, result }

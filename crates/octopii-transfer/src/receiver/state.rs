@@ -8,11 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use octopii_sha256::internal::HashCache;
 use octopii_transport::internal::{PerClass, WorkClass};
 use octopii_transport::{PeerIdentity, PeerRole};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::plan::class_of;
 use crate::protocol::ResumeKey;
+use crate::receiver::delivery::ChunkHandler;
 use crate::receiver::early_acks::EarlyAcks;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::resume_claims::ResumeClaims;
@@ -26,7 +27,7 @@ use crate::receiver::write::memory_budget::MemoryBudget;
 use crate::receiver::write::storage::StorageResources;
 use crate::released_text::AT_LIMIT;
 use crate::shared::SharedServiceState;
-use crate::{Digest, FailureCode, Offer, ReceivePolicy, Refusal, TransferOptions};
+use crate::{FailureCode, Offer, ReceivePolicy, Refusal, TransferOptions};
 
 /// Number of fetches by other receivers that this node serves, per transfer slot. Finished chunks
 /// that others can still fetch count too.
@@ -35,9 +36,6 @@ const LENT_PER_SLOT: usize = 3;
 /// Slots for snapshots. A leader sends one segment at a time, but those of earlier leaders can
 /// still be ending.
 const SNAPSHOT_SLOTS: usize = 8;
-
-type UploadLock = Arc<tokio::sync::Mutex<()>>;
-type UploadLocks = BTreeMap<(Option<String>, Digest), UploadLock>;
 
 /// The right to one running transfer. Its blocking work shares it (see [`ReceiverState::holding`]).
 pub(crate) type TransferSlot = Arc<OwnedSemaphorePermit>;
@@ -55,8 +53,6 @@ pub(crate) struct ReceiverState {
     pub(crate) registry: Arc<StatusRegistry>,
     pub(crate) claims: Arc<ResumeClaims>,
     pub(crate) failed_syncs: Arc<FailedSyncs>,
-    /// Locks of the uploads that are being finished, by their name and content.
-    pub(crate) uploads: Arc<Mutex<UploadLocks>>,
     /// Record of finished transfers for the next process, if there is a state directory.
     pub(crate) outcomes: Option<Arc<FinishedFile>>,
     slots: Arc<Semaphore>,
@@ -100,10 +96,13 @@ pub(crate) trait ParentTransfers: Send + Sync {
     fn may_free_space(&self, offer: &Offer) -> bool;
 }
 
-struct InstalledPolicy {
-    policy: Arc<dyn ReceivePolicy>,
+/// What receives the chunks of one purpose.
+#[derive(Clone)]
+pub(crate) struct InstalledPolicy {
+    pub(crate) policy: Arc<dyn ReceivePolicy>,
+    pub(crate) handler: Option<ChunkHandler>,
     /// `None` if the chunks take the slots of the service.
-    parents: Option<Arc<dyn ParentTransfers>>,
+    pub(crate) parents: Option<Arc<dyn ParentTransfers>>,
 }
 
 impl Deref for ReceiverState {
@@ -209,7 +208,6 @@ impl ReceiverState {
             registry,
             claims: Arc::default(),
             failed_syncs: Arc::default(),
-            uploads: Arc::default(),
             outcomes,
             slots: Arc::new(Semaphore::new(options.max_incoming)),
             early_acks: Arc::new(EarlyAcks::new(options.idle_timeout)),
@@ -220,21 +218,12 @@ impl ReceiverState {
         }
     }
 
-    /// Installs the policy for chunks of this purpose. The slots of `parents` replace those of the
-    /// service.
-    pub(crate) fn install(
-        &self,
-        purpose: &str,
-        policy: Arc<dyn ReceivePolicy>,
-        parents: Option<Arc<dyn ParentTransfers>>,
-    ) {
-        let installed = InstalledPolicy { policy, parents };
+    pub(crate) fn install(&self, purpose: &str, installed: InstalledPolicy) {
         let _dropped_without_the_lock = self.policies.write().insert(purpose.to_owned(), installed);
     }
 
-    pub(crate) fn policy(&self, purpose: &str) -> Result<Arc<dyn ReceivePolicy>, Refusal> {
-        let policy =
-            self.policies.read().get(purpose).map(|installed| Arc::clone(&installed.policy));
+    pub(crate) fn policy(&self, purpose: &str) -> Result<InstalledPolicy, Refusal> {
+        let policy = self.policies.read().get(purpose).cloned();
         policy.ok_or_else(|| {
             Refusal::new(
                 FailureCode::UnknownPurpose,

@@ -5,6 +5,7 @@ pub(crate) mod content_reader;
 pub(crate) mod destination;
 pub(crate) mod earlier_content;
 pub(crate) mod existing_file;
+pub(crate) mod finished_chunk;
 pub(crate) mod inode;
 pub(crate) mod layout;
 pub(crate) mod memory_budget;

@@ -43,18 +43,20 @@ impl Transfer {
         let (tx, mut arriving) = mpsc::channel(peers.len().max(1));
         let sending = fanout::dispatch(shared, source, peers.clone(), plan.clone(), tx);
         let sending = AbortOnDropHandle::new(self.executor().spawn(sending));
-        let report = |at: usize, outcome: &SendOutcome| {
-            plan.report_result(peers[at].addr, || outcome.result.clone());
+        let quorum = plan.quorum;
+        let addresses = Vec::from_iter(peers.iter().map(|peer| peer.addr));
+        let report = move |at: usize, outcome: &SendOutcome| {
+            plan.report_result(addresses[at], || outcome.result.clone());
         };
         let (mut outcomes, has_unfinished) =
-            fanout::collect(&mut arriving, peers.len(), plan.quorum, report).await;
+            fanout::collect(&mut arriving, peers.len(), quorum, &report).await;
 
         // Without a quorum, an outcome is missing only if the runtime has ended.
         let mut why_missing = TransferError::ShuttingDown;
         if has_unfinished {
             why_missing = TransferError::Unfinished;
             let reservations = self.reserve_or_cancel(&peers, &mut outcomes, cost);
-            self.continue_in_background(sending, arriving, reservations);
+            self.continue_in_background(sending, arriving, reservations, report);
         }
         let missing = || SendOutcome::failed(why_missing.clone(), Duration::ZERO);
         outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(missing)).collect()
@@ -84,17 +86,20 @@ impl Transfer {
         reservations
     }
 
-    /// Keeps the task that is `sending`, and frees the reservation of each peer at its outcome.
+    /// Keeps the task that is `sending`, and reports the outcome of each peer with a reservation.
     fn continue_in_background(
         &self,
         sending: AbortOnDropHandle<()>,
         mut arriving: mpsc::Receiver<(usize, SendOutcome)>,
         mut reservations: BTreeMap<usize, UnfinishedReservation>,
+        report: impl Fn(usize, &SendOutcome) + Send + 'static,
     ) {
         let finishing = async move {
             let _sending = sending;
-            while let Some((at, _)) = arriving.recv().await {
-                reservations.remove(&at);
+            while let Some((at, outcome)) = arriving.recv().await {
+                if reservations.remove(&at).is_some() {
+                    report(at, &outcome);
+                }
             }
         };
         let mut background = self.service.background.lock();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use octopii_raft::{AnyStateMachine, DiskStateMachine, KvStore, StateMachine};
 use octopii_rpc::Router;
-use octopii_transfer::{ReceivePolicy, Transfer, TreePolicy};
+use octopii_transfer::{ReceivePolicy, ReceivedChunk, Refusal, Transfer, TreePolicy};
 use octopii_transport::{
     Admission, DatagramSocket, PeerIdentity, Resolve, RevocationStore, Tunnels,
 };
@@ -164,6 +164,28 @@ impl NodeBuilder {
     pub fn receive(mut self, purpose: impl Into<String>, policy: impl ReceivePolicy) -> Self {
         let purpose = purpose.into();
         self.policies.push(Box::new(move |transfer| transfer.receive(&purpose, policy)));
+        self
+    }
+
+    /// Like [`receive`](Self::receive), but a transfer succeeds only when `handler` accepts its
+    /// chunk, for example after it has entered the chunk into a database.
+    ///
+    /// The handler runs on the runtime of the node.
+    /// [`Transfer::receive_with`](octopii_transfer::Transfer::receive_with) describes its errors
+    /// and limits, and the example `blob_store` uses it.
+    #[must_use]
+    pub fn receive_with<F>(
+        mut self,
+        purpose: impl Into<String>,
+        policy: impl ReceivePolicy,
+        handler: impl Fn(ReceivedChunk) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<(), Refusal>> + Send + 'static,
+    {
+        let purpose = purpose.into();
+        self.policies
+            .push(Box::new(move |transfer| transfer.receive_with(&purpose, policy, handler)));
         self
     }
 

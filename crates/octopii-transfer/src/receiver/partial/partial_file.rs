@@ -302,6 +302,10 @@ impl PartialFile {
         &*self.vfs
     }
 
+    pub(crate) fn vfs_handle(&self) -> &Arc<dyn Vfs> {
+        &self.vfs
+    }
+
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
@@ -320,7 +324,8 @@ impl PartialFile {
         self.vfs.free_space(&self.dir).map_err(failed)
     }
 
-    /// Gives the file its final name, and returns its path.
+    /// Gives the file its final name, and returns its path. If the name is taken and `find_equal`
+    /// returns another file, removes this one instead.
     ///
     /// With `durable`, syncs content and metadata before the rename, and the directory after it.
     pub(crate) fn publish(
@@ -329,6 +334,7 @@ impl PartialFile {
         existing: Existing,
         latest: &LatestNumbers,
         durable: bool,
+        find_equal: &dyn Fn() -> Option<PathBuf>,
     ) -> Result<PathBuf, TransferError> {
         if durable {
             self.sync(|| self.file.sync_all())
@@ -341,14 +347,13 @@ impl PartialFile {
             self.set_keep(self.is_resumable() && is_reusable);
             return Err(TransferError::ShuttingDown);
         }
-        let path = match existing {
-            Existing::Replace => self.replace(name)?,
-            Existing::KeepBoth => self.rename_to_free_name(name, NAME_ATTEMPTS, latest)?,
-            Existing::Skip | Existing::Refuse => {
-                let renamed = self.rename_to_free_name(name, 0, latest);
-                renamed
-                    .map_err(|error| if is_taken(&error) { existing.refusal() } else { error })?
-            }
+        let placement = match existing {
+            Existing::Replace => Placement::Renamed(self.replace(name)?),
+            _ => self.rename_to_free_name(name, existing, latest, find_equal)?,
+        };
+        let path = match placement {
+            Placement::Renamed(path) => path,
+            Placement::Redundant(equal) => return Ok(equal),
         };
         self.named = false;
         if !self.leaves_journal {
@@ -396,29 +401,47 @@ impl PartialFile {
         self.file.allocated_bytes().map_err(|e| TransferError::store("looking at", &self.path, e))
     }
 
-    /// Renames the file. If the name exists, tries the next number up to `attempts` times. Each
-    /// attempt is atomic.
+    /// Renames the file, and replaces no other. If the name exists and the policy keeps both files,
+    /// tries the next number. Each attempt is atomic.
     fn rename_to_free_name(
         &self,
         name: &OsStr,
-        mut attempts: u32,
+        existing: Existing,
         latest: &LatestNumbers,
-    ) -> Result<PathBuf, TransferError> {
+        find_equal: &dyn Fn() -> Option<PathBuf>,
+    ) -> Result<Placement, TransferError> {
         let path = |n| self.dir.join(numbered(name, n));
+        let mut attempts = NAME_ATTEMPTS;
         let mut n = 0;
         loop {
             match self.vfs.rename_no_replace(&self.path, &path(n)) {
                 Ok(()) => {
                     latest.set(path(0), n);
-                    return Ok(path(n));
+                    return Ok(Placement::Renamed(path(n)));
                 }
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists && attempts > 0 => attempts -= 1,
                 Err(e) => return Err(rename_error(name, &path(n), e)),
             }
+            if existing != Existing::KeepBoth {
+                return find_equal().map(Placement::Redundant).ok_or_else(|| existing.refusal());
+            }
+
+            // The number is chosen before the search. So an equal file that the search misses takes
+            // that number, and the next round finds it, even if another process has stored it.
             let taken = latest.taken(&path(0), |n| self.vfs.metadata(&path(n)).is_ok());
             n = taken.last().map_or(n, |last| n.max(*last)) + 1;
+            if let Some(equal) = find_equal() {
+                return Ok(Placement::Redundant(equal));
+            }
         }
     }
+}
+
+/// What has become of a complete partial file.
+enum Placement {
+    Renamed(PathBuf),
+    /// The file at this path has the same content.
+    Redundant(PathBuf),
 }
 
 impl Drop for PartialFile {
@@ -466,10 +489,6 @@ fn create_missing_dir(vfs: &dyn Vfs, dir: &Path) -> Result<(), TransferError> {
         _ => create_dir_all_durable(vfs, dir),
     }
     .map_err(|e| TransferError::store("creating the directory", dir, e))
-}
-
-fn is_taken(error: &TransferError) -> bool {
-    matches!(error, TransferError::Store { error, .. } if error.kind() == io::ErrorKind::AlreadyExists)
 }
 
 /// Checks that a name from a policy stays within its directory.

@@ -1,61 +1,88 @@
-//! Exclusive access to resumable content. The latest transfer of a content replaces the one before.
+//! Exclusive access to the partial file of resumable content.
 //!
 //! After a lost connection, a sender can return before the receiver has detected the loss. With the
-//! resume key, it takes over the partial file as soon as the earlier transfer has released it.
+//! resume key, it takes over the partial file as soon as the earlier transfer has released it. Two
+//! transfers of the same content can have the same key too, and neither must stop the other.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_transport::Connection;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::TransferId;
 use crate::protocol::ResumeKey;
 
-/// Resume keys in use. The channel of a key signals that another transfer claims it.
+/// Time in which a live sender acknowledges a report of progress. Two round trips are added.
+const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
+
+/// Upper limit of that time, so that a takeover ends before its offer is refused.
+const MAX_SIGN_OF_LIFE: Duration = Duration::from_secs(2);
+
+/// Resume keys in use.
 #[derive(Debug, Default)]
 pub(crate) struct ResumeClaims {
-    held: Mutex<BTreeMap<ResumeKey, watch::Sender<bool>>>,
+    held: Mutex<BTreeMap<ResumeKey, ClaimHolder>>,
 }
 
-/// The right to receive the content of one resume key. Dropping it releases the key.
+/// The transfer that has a resume key.
+#[derive(Debug, Clone)]
+struct ClaimHolder {
+    id: TransferId,
+    /// The connection to its sender, or `None` if it expects no more content.
+    sender: Option<Connection>,
+    /// Signals that another transfer claims the key. Closed when the holder has released it.
+    is_wanted: watch::Sender<bool>,
+}
+
+/// The right to the partial file of one resume key. Dropping it releases the key.
 #[derive(Debug)]
 pub(crate) struct ResumeClaim {
     claims: Arc<ResumeClaims>,
     key: ResumeKey,
-    given_up: watch::Receiver<bool>,
+    is_wanted: watch::Receiver<bool>,
 }
 
 impl ResumeClaims {
-    /// Claims a resume key. Asks the current holder to release it, and waits for that.
-    /// Returns `None` after `limit`.
+    /// Claims a resume key for the transfer `id`. Asks the current holder to release it, and waits
+    /// for that. Returns `None` if the holder is another transfer whose sender is alive.
     pub(crate) async fn claim(
         self: &Arc<Self>,
         key: ResumeKey,
-        limit: Duration,
+        id: TransferId,
+        sender: &Connection,
     ) -> Option<ResumeClaim> {
-        timeout(limit, async {
-            loop {
-                let held = {
-                    let mut held = self.held.lock();
-                    match held.get(&key) {
-                        Some(holder) => holder.clone(),
-                        None => {
-                            let holder = watch::Sender::new(false);
-                            let given_up = holder.subscribe();
-                            held.insert(key, holder);
-                            return ResumeClaim { claims: Arc::clone(self), key, given_up };
-                        }
-                    }
+        loop {
+            let holder = {
+                let mut held = self.held.lock();
+                let Some(holder) = held.get(&key) else {
+                    let (signal, is_wanted) = watch::channel(false);
+                    let sender = Some(sender.clone());
+                    held.insert(key, ClaimHolder { id, sender, is_wanted: signal });
+                    return Some(ResumeClaim { claims: Arc::clone(self), key, is_wanted });
                 };
-                held.send_replace(true);
-                // The claim contains the only receiver of this channel.
-                held.closed().await;
+                holder.clone()
+            };
+            if holder.id != id && self.is_running(key, &holder).await {
+                return None;
             }
-        })
-        .await
-        .ok()
+            holder.is_wanted.send_replace(true);
+            holder.is_wanted.closed().await;
+        }
+    }
+
+    /// Returns whether `holder` hears from its sender, and then still expects content.
+    async fn is_running(&self, key: ResumeKey, holder: &ClaimHolder) -> bool {
+        let Some(sender) = &holder.sender else { return false };
+        let before = sender.stats();
+        let patience = MAX_SIGN_OF_LIFE.min(SIGN_OF_LIFE + 2 * before.rtt);
+        // The whole time passes, because an offer can overtake the cancellation of the holder.
+        let has_ended = timeout(patience, holder.is_wanted.closed()).await.is_ok();
+        let expects_content = self.held.lock().get(&key).is_some_and(|now| now.sender.is_some());
+        !has_ended && expects_content && sender.stats().bytes_received > before.bytes_received
     }
 }
 
@@ -63,8 +90,15 @@ impl ResumeClaim {
     /// Waits until another transfer claims the key. Cancel-safe.
     pub(crate) async fn superseded(&self) {
         // No error is possible: the table contains the sending half as long as this claim exists.
-        if self.given_up.clone().wait_for(|wanted| *wanted).await.is_err() {
+        if self.is_wanted.clone().wait_for(|wanted| *wanted).await.is_err() {
             std::future::pending::<()>().await;
+        }
+    }
+
+    /// Records that the transfer expects no more content, so that the next one waits for its end.
+    pub(crate) fn end_receiving(&self) {
+        if let Some(holder) = self.claims.held.lock().get_mut(&self.key) {
+            holder.sender = None;
         }
     }
 }
@@ -72,28 +106,5 @@ impl ResumeClaim {
 impl Drop for ResumeClaim {
     fn drop(&mut self) {
         self.claims.held.lock().remove(&self.key);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn the_latest_claim_wins_when_the_one_before_has_let_go() {
-        let claims = Arc::new(ResumeClaims::default());
-        let (key, limit) = (ResumeKey([1; 16]), Duration::from_secs(5));
-        let first = claims.claim(key, limit).await.unwrap();
-        let _other = claims.claim(ResumeKey([2; 16]), limit).await.unwrap();
-        assert!(claims.claim(key, limit).await.is_none(), "it does not let go");
-        let second = claims.claim(key, limit);
-        let letting_go = async {
-            first.superseded().await;
-            drop(first);
-        };
-        let (second, ()) = tokio::join!(second, letting_go);
-        let second = second.unwrap();
-        let wanted = timeout(Duration::from_secs(1), second.superseded()).await;
-        assert!(wanted.is_err(), "nobody wants it");
     }
 }

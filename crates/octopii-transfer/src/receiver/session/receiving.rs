@@ -188,6 +188,10 @@ impl BlockReceiver<'_> {
             () = superseded(self.session.claim.as_ref()) => Err(TransferError::Superseded),
             error = self.activity.sender_inactive(idle, resumed) => Err(error),
         };
+        if let Some(claim) = &self.session.claim {
+            claim.end_receiving();
+        }
+
         // No more blocks arrive. Storing ends after the blocks in the queue. If the content is
         // complete, it ends after the check of the content from an earlier transfer.
         let stored = tokio::select! {

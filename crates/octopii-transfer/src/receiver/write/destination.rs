@@ -6,14 +6,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use octopii_sha256::internal::Sha256;
 
-use crate::protocol::{AckLevel, ResumePoint};
+use crate::protocol::{AckLevel, OfferExtension, ResumePoint};
 use crate::receiver::partial::journal::{Journal, JournalEntry, JournalHeader, ResumedContent};
 use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::partial::shared_syncs;
 use crate::receiver::pipe::{OpenPipe, Pipe};
 use crate::receiver::write::archived::ArchivedMetadata;
+use crate::receiver::write::existing_file::{ExistingFile, FailedSyncs, OfferedFile};
+use crate::receiver::write::finished_chunk::FinishedChunk;
 use crate::receiver::write::layout::StagedFileLayout;
-use crate::receiver::write::memory_budget::MemoryReservation;
 use crate::receiver::write::metadata::FileMetadata;
 use crate::receiver::write::storage::{
     AnnouncedContent, ChunkStorage, StorageResources, StorageTarget, no_memory, reserve_space,
@@ -37,22 +38,13 @@ pub(crate) struct OpenDestination {
     pub(crate) block_size: u32,
     /// Level of the acknowledgement.
     pub(crate) level: AckLevel,
+    /// What the offer says about a file. With its sample, an equal file can stand in for this one.
+    pub(crate) offered: Option<OfferExtension>,
     /// Further metadata of a file, in an archive transfer.
     pub(crate) archived: Option<Arc<ArchivedMetadata>>,
     pub(crate) warnings: Arc<Warnings>,
     /// Whether the sender has announced no size.
     is_stream: bool,
-}
-
-/// A verified chunk under its final name, or in memory.
-#[derive(Debug)]
-pub(crate) struct FinishedChunk {
-    pub(crate) location: Location,
-    pub(crate) digest: Digest,
-    pub(crate) level: AckLevel,
-    pub(crate) size: u64,
-    /// Counts content in memory. Keep it until the policy has returned.
-    pub(crate) reservation: Option<MemoryReservation>,
 }
 
 /// Result of opening a destination.
@@ -142,6 +134,7 @@ impl OpenDestination {
             have,
             block_size,
             level,
+            offered: None,
             archived: None,
             warnings: Arc::default(),
             is_stream: size.is_none(),
@@ -196,6 +189,7 @@ impl OpenDestination {
             have,
             block_size,
             level,
+            offered: None,
             archived: None,
             warnings: Arc::default(),
             is_stream: size.is_none(),
@@ -227,8 +221,12 @@ impl OpenDestination {
     /// Verifies the whole content and publishes the chunk.
     ///
     /// A file gets its metadata, then its final name. At the level `durable`, it is synced in
-    /// between.
-    pub(crate) fn finish(mut self, expected: Digest) -> Result<FinishedChunk, TransferError> {
+    /// between. If an equal file has taken the name meanwhile, that file is the result.
+    pub(crate) fn finish(
+        mut self,
+        expected: Digest,
+        failed_syncs: &FailedSyncs,
+    ) -> Result<FinishedChunk, TransferError> {
         let size = self.checker.offset();
         let verified = self.verify(expected);
         self.store.set_keep(false);
@@ -252,12 +250,20 @@ impl OpenDestination {
                     }
                 }
                 metadata.apply(&**temporary.file(), &path)?;
-                let path = temporary.publish(
-                    &name,
-                    existing,
-                    &latest_numbers,
-                    level == AckLevel::Durable,
-                )?;
+
+                let vfs = Arc::clone(temporary.vfs_handle());
+                let dir = temporary.dir().to_owned();
+                let find_equal = || {
+                    let extension = self.offered?;
+                    let archived = metadata.archived.clone();
+                    let file =
+                        OfferedFile { dir: &dir, name: &name, existing, size, extension, archived };
+                    let similar = ExistingFile::search(&vfs, &latest_numbers, file, failed_syncs)?;
+                    similar.confirm(digest, level, failed_syncs)
+                };
+                let is_durable = level == AckLevel::Durable;
+                let path =
+                    temporary.publish(&name, existing, &latest_numbers, is_durable, &find_equal)?;
                 let location = Location::File(path);
                 Ok(FinishedChunk { location, digest, level, size, reservation: None })
             }

@@ -15,11 +15,10 @@ use crate::protocol::OfferExtension;
 use crate::protocol::blocks::references::COVERED;
 use crate::protocol::sample::sample;
 use crate::receiver::partial::partial_file::sync_dir_and_name;
-use crate::receiver::policy::file_name::numbered;
+use crate::receiver::policy::file_name::{LatestNumbers, numbered};
 use crate::receiver::write::archived::ArchivedMetadata;
-use crate::receiver::write::destination::FinishedChunk;
+use crate::receiver::write::finished_chunk::FinishedChunk;
 use crate::receiver::write::metadata::FileMetadata;
-use crate::receiver::write::storage::StorageResources;
 use crate::{AckLevel, Digest, Existing, FailureCode, Location, TransferError};
 
 /// Bytes that are hashed per call on a blocking thread.
@@ -45,6 +44,8 @@ pub(crate) struct ExistingFile {
 
 /// Number of the oldest and of the newest numbered files that are compared with an offer.
 const COMPARED: u64 = 16;
+/// How often a file is hashed again because other uploads of the same content have replaced it.
+const MAX_REPLACEMENTS: usize = 64;
 
 /// Existing files with a failed sync, by device and inode.
 ///
@@ -99,6 +100,27 @@ impl SimilarFile {
         found.digest = Digest(hasher.digest());
         Some(found)
     }
+
+    /// Returns the path of the file if it has this digest, and has reached `level`. Blocks.
+    pub(crate) fn confirm(
+        self,
+        digest: Digest,
+        level: AckLevel,
+        failed_syncs: &FailedSyncs,
+    ) -> Option<PathBuf> {
+        let mut found = self.0;
+        found.digest = found.current_digest().ok()?;
+        if found.digest != digest {
+            return None;
+        }
+
+        let path = found.path.clone();
+        if let Err(error) = found.finish(digest, level, failed_syncs) {
+            tracing::warn!(path = %path.display(), "cannot use a file with equal content: {error}");
+            return None;
+        }
+        Some(path)
+    }
 }
 
 impl ExistingFile {
@@ -110,13 +132,13 @@ impl ExistingFile {
     /// Only a file with the same sample is hashed. A sender that knows none of the content
     /// therefore gets no digest.
     pub(crate) fn search(
-        with: &StorageResources,
+        vfs: &Arc<dyn Vfs>,
+        latest_numbers: &LatestNumbers,
         file: OfferedFile<'_>,
         failed_syncs: &FailedSyncs,
     ) -> Option<SimilarFile> {
         let OfferedFile { dir, name, existing, size, extension: offered, archived } = file;
         let sample = offered.sample?;
-        let vfs = &with.vfs;
         let stated =
             FileMetadata { attributes: offered.attributes, archived, warnings: Arc::default() };
 
@@ -125,7 +147,7 @@ impl ExistingFile {
         if existing == Existing::KeepBoth {
             // A free name gets the file.
             vfs.metadata(&path(0)).ok()?;
-            numbers.extend(with.latest_numbers.taken(&path(0), |n| vfs.metadata(&path(n)).is_ok()));
+            numbers.extend(latest_numbers.taken(&path(0), |n| vfs.metadata(&path(n)).is_ok()));
             let last = numbers.last().copied().unwrap_or(0);
             numbers.extend((0..last.min(COMPARED + 1)).chain(last.saturating_sub(COMPARED)..last));
         }
@@ -161,15 +183,13 @@ impl ExistingFile {
             size,
             digest: Digest::of(b""),
         };
-        // A change would also apply to its other names. A new file replaces it instead.
-        let is_usable = found.metadata.matches(&*found.file) || !found.has_other_names();
-        is_usable.then(|| SimilarFile(Box::new(found)))
+        found.can_get_metadata().then(|| SimilarFile(Box::new(found)))
     }
 
-    /// Checks the digest of the sender, and that the file has not changed. At the level `durable`,
-    /// syncs the file.
+    /// Checks the digest of the sender, and that the name still has this content. At the level
+    /// `durable`, syncs the file.
     pub(crate) fn finish(
-        self,
+        mut self,
         expected: Digest,
         level: AckLevel,
         failed_syncs: &FailedSyncs,
@@ -177,15 +197,14 @@ impl ExistingFile {
         if self.digest != expected {
             return Err(TransferError::Protocol("the sender has confirmed another digest"));
         }
-        let failed = |e| TransferError::store("checking", &self.path, e);
-        let is_same =
-            || Ok::<_, io::Error>(self.file.version()? == self.version && self.has_its_name()?);
-        if !is_same().map_err(failed)? {
+        let is_same = self.follow_replacements();
+        let is_same = is_same.map_err(|e| TransferError::store("checking", &self.path, e))?;
+        if !is_same || failed_syncs.contains(&self.version) {
             let message = "the receiver's copy changed during the comparison; send the file again";
             return Err(TransferError::unacceptable(FailureCode::Busy, message));
         }
-        // Setting equal attributes would change the version, and so fail other transfers of the
-        // same content.
+        // Setting equal attributes would change the version, so that other transfers of the same
+        // content would hash the file again.
         if !self.metadata.matches(&*self.file) {
             self.metadata.advise(&*self.vfs, &self.path);
             self.metadata.apply(&*self.file, &self.path)?;
@@ -204,8 +223,35 @@ impl ExistingFile {
         })
     }
 
-    fn has_other_names(&self) -> bool {
-        self.file.inode().and_then(|inode| inode.status()).is_ok_and(|status| status.links > 1)
+    /// Opens the file that has the name now, and returns whether it has the hashed content.
+    fn follow_replacements(&mut self) -> io::Result<bool> {
+        for _ in 0..MAX_REPLACEMENTS {
+            let Some(file) = self.open_by_name()? else { return Ok(false) };
+            let version = file.version()?;
+            if version == self.version {
+                return Ok(self.can_get_metadata());
+            }
+
+            self.file = file;
+            self.version = version;
+            if version.len != self.size || self.current_digest()? != self.digest {
+                return Ok(false);
+            }
+        }
+        Ok(false)
+    }
+
+    fn current_digest(&self) -> io::Result<Digest> {
+        let mut hasher = Sha256::new();
+        hash(&*self.file, &mut hasher, 0..self.size)?;
+        Ok(Digest(hasher.digest()))
+    }
+
+    /// A change would also apply to other names of the file. A new file replaces it instead.
+    fn can_get_metadata(&self) -> bool {
+        let has_other_names =
+            self.file.inode().and_then(|inode| inode.status()).is_ok_and(|status| status.links > 1);
+        !has_other_names || self.metadata.matches(&*self.file)
     }
 
     fn sync(&self) -> Result<(), TransferError> {
@@ -215,14 +261,14 @@ impl ExistingFile {
             .map_err(|e| TransferError::store("syncing the directory", dir, e))
     }
 
-    /// Returns whether the path still leads to this file.
-    fn has_its_name(&self) -> io::Result<bool> {
+    /// Opens what the path leads to, if that is a regular file.
+    fn open_by_name(&self) -> io::Result<Option<FileHandle>> {
         match self.vfs.metadata(&self.path) {
             Ok(found) if found.kind == FileKind::File => {
-                Ok(self.vfs.open(&self.path, OpenMode::Read)?.version()? == self.version)
+                self.vfs.open(&self.path, OpenMode::Read).map(Some)
             }
-            Ok(_) => Ok(false),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
+            Ok(_) => Ok(None),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(e) => Err(e),
         }
     }

@@ -345,6 +345,9 @@ impl SendSession {
                 FeedItem::Message(message) => send.write_all(&message).await?,
                 FeedItem::Done(whole) => {
                     self.attempt.lock().whole = Some(whole);
+                    if let Some(callback) = &self.plan.on_hashed {
+                        callback(whole.1);
+                    }
                     send.write_all(&protocol::done(whole.0, whole.1)).await?;
                 }
             }

@@ -29,15 +29,22 @@ fn a_taken_name_is_numbered_and_never_touched() {
         let tmp = PartialFile::create(&vfs, dir.path()).unwrap();
         tmp.file().write_all_at(&[i as u8], 0).unwrap();
         assert_eq!(
-            tmp.publish("a.txt".as_ref(), Existing::KeepBoth, &LatestNumbers::default(), true)
-                .unwrap(),
+            tmp.publish(
+                "a.txt".as_ref(),
+                Existing::KeepBoth,
+                &LatestNumbers::default(),
+                true,
+                &|| None
+            )
+            .unwrap(),
             dir.path().join(expected)
         );
     }
     assert_eq!(octopii_vfs::read_file(&*vfs, &dir.path().join("a.txt"), 9).unwrap(), [0]);
     let tmp = PartialFile::create(&vfs, dir.path()).unwrap();
     tmp.file().write_all_at(b"new", 0).unwrap();
-    tmp.publish("a.txt".as_ref(), Existing::Replace, &LatestNumbers::default(), true).unwrap();
+    tmp.publish("a.txt".as_ref(), Existing::Replace, &LatestNumbers::default(), true, &|| None)
+        .unwrap();
     assert_eq!(octopii_vfs::read_file(&*vfs, &dir.path().join("a.txt"), 9).unwrap(), b"new");
     assert_eq!(names(dir.path()), ["a (1).txt", "a (2).txt", "a.txt"]);
 }
