@@ -3,5 +3,6 @@
 mod changes;
 mod digests;
 pub(crate) mod download;
+mod recent_searches;
 pub(crate) mod serve;
 pub(crate) mod shares;

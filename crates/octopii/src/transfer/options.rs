@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use octopii_transfer::{Receipt, Source, TransferError, TransferPlan};
 use octopii_transport::{Address, ConnectError};
 
-use super::send::{send, would_send};
+use super::send::{send, send_with_remaining, would_send};
 use super::watch::Watch;
 use crate::OctopiiNode;
 
@@ -58,6 +58,36 @@ impl IntoFuture for Transfer<One> {
 }
 
 impl<P> Transfer<All<P>> {
+    /// Runs the transfer until its [quorum](Self::quorum) is decided. Returns the results so far,
+    /// and a future of the final results of all peers. None of those is
+    /// [`Unfinished`](TransferError::Unfinished).
+    ///
+    /// The remaining transfers continue until the node shuts down, whether you await that future or
+    /// drop it.
+    ///
+    /// ```no_run
+    /// # async fn example(node: octopii::OctopiiNode, replicas: [&'static str; 3]) {
+    /// let transfer = node.transfer_to_all("chunk", replicas).quorum(2);
+    /// let (results, remaining) = transfer.with_remaining().await;
+    /// println!("{} have it", results.iter().filter(|(_, result)| result.is_ok()).count());
+    /// for (replica, result) in remaining.await {
+    ///     if let Err(error) = result {
+    ///         println!("{replica} needs a repair: {error}");
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    pub async fn with_remaining(self) -> (Vec<(P, Result<Receipt, TransferError>)>, SendToAll<P>)
+    where
+        P: Clone,
+    {
+        let All { peers, addresses } = self.to;
+        let (results, sending) =
+            send_with_remaining(self.node, self.source, addresses, self.plan).await;
+        let results = peers.iter().cloned().zip(results).collect();
+        (results, SendToAll { peers, sending })
+    }
+
     /// Asks each peer whether it needs the content of a file, and sends none. `false` means that
     /// the peer has it. A refusal is an error. For a directory, use [`dry_run`](Self::dry_run).
     /// Cancel-safe.

@@ -4,14 +4,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, join_all};
 use octopii_transfer::{Receipt, Source, TransferError, TransferPlan};
 use octopii_transport::{Address, ConnectError};
+use tokio::sync::mpsc;
 
 use crate::OctopiiNode;
 
 type PeerAddresses = Vec<Result<Address, ConnectError>>;
+
+type ResolvedAddresses = Vec<Result<SocketAddr, ConnectError>>;
 
 /// One result per address, in the same order.
 type PeerResults<T> = Vec<Result<T, TransferError>>;
@@ -23,8 +27,48 @@ pub(super) fn send(
     plan: TransferPlan,
 ) -> BoxFuture<'static, PeerResults<Receipt>> {
     Box::pin(async move {
-        with_peers(&node, to, |peers| node.parts.transfer.execute(source, peers, plan)).await
+        let to = resolve_all(&node, to).await;
+        with_peers(to, |peers| node.parts.transfer.execute(source, peers, plan)).await
     })
+}
+
+/// Like [`send`], but also returns a future of the results when no transfer is unfinished.
+pub(super) fn send_with_remaining(
+    node: OctopiiNode,
+    source: Source,
+    to: PeerAddresses,
+    mut plan: TransferPlan,
+) -> BoxFuture<'static, (PeerResults<Receipt>, BoxFuture<'static, PeerResults<Receipt>>)> {
+    // It takes at most one result for each peer.
+    let (report, reports) = mpsc::unbounded_channel();
+    // An error means that the caller has dropped the future.
+    plan.on_result(Arc::new(move |addr, result| drop(report.send((addr, result)))));
+    Box::pin(async move {
+        let to = resolve_all(&node, to).await;
+        let execute = |peers| node.parts.transfer.execute(source, peers, plan);
+        let results = with_peers(to.clone(), execute).await;
+        let remaining: BoxFuture<'static, _> = Box::pin(complete(to, results.clone(), reports));
+        (results, remaining)
+    })
+}
+
+/// Replaces each unfinished result with the one that is reported later.
+async fn complete(
+    addresses: ResolvedAddresses,
+    mut results: PeerResults<Receipt>,
+    mut reports: mpsc::UnboundedReceiver<(SocketAddr, Result<Receipt, TransferError>)>,
+) -> PeerResults<Receipt> {
+    let mut reported = BTreeMap::new();
+    for (addr, result) in addresses.iter().zip(&mut results) {
+        let (Ok(addr), Err(TransferError::Unfinished)) = (addr, &result) else { continue };
+        while !reported.contains_key(addr)
+            && let Some((peer, late)) = reports.recv().await
+        {
+            reported.insert(peer, late);
+        }
+        *result = reported.get(addr).cloned().unwrap_or(Err(TransferError::ShuttingDown));
+    }
+    results
 }
 
 /// Returns for each address whether the peer lacks the content of a file.
@@ -35,17 +79,20 @@ pub(super) fn would_send(
     plan: TransferPlan,
 ) -> BoxFuture<'static, PeerResults<bool>> {
     Box::pin(async move {
-        with_peers(&node, to, |peers| node.parts.transfer.would_execute(source, peers, plan)).await
+        let to = resolve_all(&node, to).await;
+        with_peers(to, |peers| node.parts.transfer.would_execute(source, peers, plan)).await
     })
 }
 
-/// Looks the host names up, and runs a transfer with the addresses that have answered.
+async fn resolve_all(node: &OctopiiNode, addresses: PeerAddresses) -> ResolvedAddresses {
+    join_all(addresses.into_iter().map(|address| resolve(node, address))).await
+}
+
+/// Runs a transfer with the addresses that have answered.
 async fn with_peers<'a, T: Clone>(
-    node: &OctopiiNode,
-    addresses: PeerAddresses,
+    resolved: ResolvedAddresses,
     run: impl FnOnce(Vec<SocketAddr>) -> BoxFuture<'a, PeerResults<T>>,
 ) -> PeerResults<T> {
-    let resolved = join_all(addresses.into_iter().map(|address| resolve(node, address))).await;
     let peers = distinct(resolved.iter().flatten());
     let results: BTreeMap<_, _> = peers.clone().into_iter().zip(run(peers).await).collect();
     let result_of = |addr| results.get(&addr).cloned().unwrap_or(Err(TransferError::ShuttingDown));

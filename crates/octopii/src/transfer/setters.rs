@@ -174,7 +174,8 @@ impl<P> Transfer<All<P>> {
         /// Default: waits for all. Only for files and memory.
         ///
         /// The other transfers continue in the background. Their result is
-        /// [`Unfinished`](super::TransferError::Unfinished). A peer that is [too far
+        /// [`Unfinished`](super::TransferError::Unfinished), and
+        /// [`with_remaining`](Self::with_remaining) can await them. A peer that is [too far
         /// behind](super::TransferSettings::max_unfinished_memory) fails instead.
         quorum(peers: usize) => set_quorum(Some(peers));
         /// How a file reaches the peers. Default: peers relay files of at least 8 MiB to each

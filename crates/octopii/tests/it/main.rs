@@ -7,6 +7,7 @@
 
 mod authority_change;
 mod belonging;
+mod blobs;
 mod bulk;
 mod cancellation;
 mod client_failover;

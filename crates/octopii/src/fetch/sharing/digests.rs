@@ -1,28 +1,40 @@
 //! Search for shared files by their SHA-256.
 //!
 //! A fetch by digest stores a file under that digest, so most chunks can be found by their name.
-//! Only for other files does a search look at everything.
+//! Only for other files does a search look at everything, and in a large share only now and then.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_transfer::{Digest, SharedDir};
 use octopii_vfs::{Attributes, EntryKind, Timestamp, Vfs};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
+use super::recent_searches::{RecentSearches, ShareLayout};
 use super::shares::{OpenedShare, Share};
 
-/// Maximum number of entries that a search considers. Beyond them, it finds a file only by its
-/// name, in a directory that it has met.
+/// Maximum number of entries that a search considers in a share. Beyond them, it finds a file only
+/// by its name, in a directory that it has met.
 const MAX_SEARCHED: usize = 100_000;
 /// Maximum number of known digests. Each takes about 250 bytes and the length of its path.
 const MAX_KNOWN: usize = 2 * MAX_SEARCHED;
+/// Number of entries that a search considers after a recent one, to find new directories.
+const MAX_REVISITED: usize = 100;
+/// A directory with this number of entries is listed only by a search of the whole share.
+const CROWDED: usize = 128;
+/// A directory with this number of names like `ab` spreads its chunks over those subdirectories.
+const FAN_OUT: usize = 128;
 
 /// Digests of shared files. Each file is hashed when a search first meets it, and again after a
 /// change. The lock is never held during an access to the disk.
 #[derive(Debug, Default)]
-pub(super) struct ShareDigestCache(Mutex<DigestIndex>);
+pub(super) struct ShareDigestCache {
+    known: Mutex<DigestIndex>,
+    recent: RecentSearches,
+}
 
 #[derive(Debug, Default)]
 struct DigestIndex {
@@ -47,6 +59,15 @@ fn version(attributes: &Attributes) -> FileStamp {
     (attributes.len, attributes.modified, attributes.id)
 }
 
+/// A shared file that had the wanted digest when it was hashed.
+pub(super) struct FoundFile {
+    pub(super) dir: SharedDir,
+    /// Relative to `dir`.
+    pub(super) path: PathBuf,
+    /// The path on this machine.
+    pub(super) full_path: PathBuf,
+}
+
 /// An open directory, and its path on this machine.
 struct SearchRoot {
     dir: SharedDir,
@@ -59,8 +80,6 @@ struct DigestSearch<'a> {
     wanted: Digest,
     /// The paths of a chunk in its directory: `abcd…`, `ab/abcd…` and `ab/cd/abcd…`.
     names: [PathBuf; 3],
-    /// Number of entries that the search may still consider.
-    left: usize,
     is_needed: &'a dyn Fn() -> bool,
 }
 
@@ -69,12 +88,20 @@ struct DigestSearch<'a> {
 pub(super) enum SearchEffort {
     /// Only files that are named like the digest, or have had it before.
     Glance,
-    Everything,
+    /// All files, unless a search shortly before this time has seen them.
+    Everything(Instant),
+}
+
+/// Why a walk has ended.
+enum WalkEnd {
+    Found(PathBuf),
+    Missing(ShareLayout),
+    Cancelled,
 }
 
 impl ShareDigestCache {
-    /// Returns the directory and the path of a file with this digest. Hashes unknown files until it
-    /// finds one. Stops if `is_needed` returns false. Blocks.
+    /// Returns a file with this digest. Hashes unknown files until it finds one. Stops if
+    /// `is_needed` returns false. Blocks.
     pub(super) fn find(
         &self,
         vfs: &Arc<dyn Vfs>,
@@ -82,34 +109,63 @@ impl ShareDigestCache {
         wanted: Digest,
         effort: SearchEffort,
         is_needed: &dyn Fn() -> bool,
-    ) -> Option<(SharedDir, PathBuf)> {
+    ) -> Option<FoundFile> {
         let hex = wanted.to_string();
         let first = Path::new(&hex[..2]);
         let names = [hex.clone().into(), first.join(&hex), first.join(&hex[2..4]).join(&hex)];
-        let mut search =
-            DigestSearch { known: &self.0, wanted, names, left: MAX_SEARCHED, is_needed };
+        let search = DigestSearch { known: &self.known, wanted, names, is_needed };
 
         let roots =
             Vec::from_iter(shares.iter().filter_map(|share| SearchRoot::open(vfs, &share.path)));
         for root in &roots {
             if let Some(path) = search.named(root, Path::new("")).or_else(|| search.known(root)) {
-                return Some((root.dir.clone(), path));
+                return Some(root.file(path));
             }
         }
-        if effort == SearchEffort::Glance {
-            return None;
-        }
+        let SearchEffort::Everything(now) = effort else { return None };
 
         if let Some(single) = shares.iter().find_map(|share| search.single(vfs, share)) {
             return Some(single);
         }
-        roots.into_iter().find_map(|root| search.walk(&root).map(|path| (root.dir, path)))
+        roots.iter().find_map(|root| Some(root.file(self.search_share(&search, root, now)?)))
+    }
+
+    fn search_share(
+        &self,
+        search: &DigestSearch<'_>,
+        root: &SearchRoot,
+        now: Instant,
+    ) -> Option<PathBuf> {
+        if let Some(layout) = self.recent.reuse(&root.path, now) {
+            return search.revisit(root, &layout);
+        }
+
+        let (found, layout) = match search.walk(root, MAX_SEARCHED, &BTreeSet::new()) {
+            WalkEnd::Found(path) => (Some(path), None),
+            WalkEnd::Missing(layout) => (None, Some(layout)),
+            WalkEnd::Cancelled => (None, None),
+        };
+        self.recent.end(&root.path, now, layout);
+        found
+    }
+
+    /// Discards the digest of a file, so that it is hashed before it is offered again. Damage on
+    /// the disk changes no modification time.
+    pub(super) fn forget(&self, full_path: &Path) {
+        let mut known = self.known.lock();
+        if let Some((path, file)) = known.files.remove_entry(full_path) {
+            known.by_digest.remove(&(file.digest, path));
+        }
     }
 }
 
 impl SearchRoot {
     fn open(vfs: &Arc<dyn Vfs>, path: &Path) -> Option<Self> {
         Some(Self { dir: SharedDir::open(vfs, path).ok()?, path: path.to_owned() })
+    }
+
+    fn file(&self, path: PathBuf) -> FoundFile {
+        FoundFile { dir: self.dir.clone(), full_path: self.path.join(&path), path }
     }
 }
 
@@ -127,39 +183,73 @@ impl DigestSearch<'_> {
     }
 
     /// Looks at a file that is shared by its own name, and at nothing else in its directory.
-    fn single(&self, vfs: &Arc<dyn Vfs>, share: &Share) -> Option<(SharedDir, PathBuf)> {
+    fn single(&self, vfs: &Arc<dyn Vfs>, share: &Share) -> Option<FoundFile> {
         let Ok(OpenedShare::File(file)) = share.open(vfs, PathBuf::new()) else { return None };
         let parent = SearchRoot::open(vfs, file.parent()?)?;
         let name = PathBuf::from(file.file_name()?);
-        self.is_wanted(&parent, &name).then_some((parent.dir, name))
+        self.is_wanted(&parent, &name).then(|| parent.file(name))
     }
 
-    /// Looks at all files, level by level. It tries the names in each directory as soon as it meets
-    /// that, so a directory of chunks is not listed for a chunk that it has.
-    fn walk(&mut self, root: &SearchRoot) -> Option<PathBuf> {
-        let mut directories = VecDeque::from([PathBuf::new()]);
-        while let Some(at) = directories.pop_front() {
-            // Unreadable entries cannot be sent either.
-            for name in root.dir.names(&at).unwrap_or_default() {
-                if self.left == 0 || !(self.is_needed)() {
-                    return None;
-                }
-                self.left -= 1;
+    /// Tries the names in the directories of a recent search, and then looks at a few entries.
+    fn revisit(&self, root: &SearchRoot, layout: &ShareLayout) -> Option<PathBuf> {
+        let mut dirs = layout.chunk_dirs.iter().take_while(|_| (self.is_needed)());
+        if let Some(chunk) = dirs.find_map(|dir| self.named(root, dir)) {
+            return Some(chunk);
+        }
+        match self.walk(root, MAX_REVISITED, &layout.crowded_dirs) {
+            WalkEnd::Found(path) => Some(path),
+            WalkEnd::Missing(_) | WalkEnd::Cancelled => None,
+        }
+    }
 
-                let path = at.join(name);
+    /// Looks at up to `limit` entries, level by level, but not into the `skipped` directories. It
+    /// tries the names in each directory as soon as it meets that, so a directory of chunks is not
+    /// listed for a chunk that it has.
+    fn walk(&self, root: &SearchRoot, limit: usize, skipped: &BTreeSet<PathBuf>) -> WalkEnd {
+        let mut layout = ShareLayout::default();
+        // Each with whether it is a part of a fan-out.
+        let mut directories = VecDeque::from([(PathBuf::new(), false)]);
+        while let Some((at, is_in_fan_out)) = directories.pop_front() {
+            if skipped.contains(&at) {
+                continue;
+            }
+            // Unreadable entries cannot be sent either.
+            let names = root.dir.names(&at).unwrap_or_default();
+            let prefixes = names.iter().filter(|name| is_digest_prefix(name)).count();
+            let fans_out = is_in_fan_out || prefixes >= FAN_OUT;
+            if names.len() >= CROWDED {
+                layout.crowded_dirs.insert(at.clone());
+            }
+
+            for name in names {
+                if !(self.is_needed)() {
+                    return WalkEnd::Cancelled;
+                }
+                if layout.entries == limit {
+                    return WalkEnd::Missing(layout);
+                }
+                layout.entries += 1;
+
+                let path = at.join(&name);
                 let Ok(found) = root.dir.attributes(&path) else { continue };
                 if self.digest(root, &path, &found) == Some(self.wanted) {
-                    return Some(path);
+                    return WalkEnd::Found(path);
                 }
-                if found.kind == EntryKind::Directory {
-                    if let Some(chunk) = self.named(root, &path) {
-                        return Some(chunk);
-                    }
-                    directories.push_back(path);
+                if found.kind != EntryKind::Directory {
+                    continue;
                 }
+                if let Some(chunk) = self.named(root, &path) {
+                    return WalkEnd::Found(chunk);
+                }
+                let is_in_fan_out = fans_out && is_digest_prefix(&name);
+                if !is_in_fan_out {
+                    layout.chunk_dirs.push(path.clone());
+                }
+                directories.push_back((path, is_in_fan_out));
             }
         }
-        None
+        // A cancellation also ends the hashing of the last file.
+        if (self.is_needed)() { WalkEnd::Missing(layout) } else { WalkEnd::Cancelled }
     }
 
     fn is_wanted(&self, root: &SearchRoot, path: &Path) -> bool {
@@ -181,6 +271,12 @@ impl DigestSearch<'_> {
         self.known.lock().insert(full.into(), version(found), digest);
         Some(digest)
     }
+}
+
+/// Returns whether a name consists of two digits of a digest.
+fn is_digest_prefix(name: &OsStr) -> bool {
+    let is_digit = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    name.len() == 2 && name.as_encoded_bytes().iter().all(is_digit)
 }
 
 impl DigestIndex {

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::changes;
-use super::digests::{SearchEffort, ShareDigestCache};
+use super::digests::{FoundFile, SearchEffort, ShareDigestCache};
 use super::download::Download;
 use super::shares::{OpenedShare, Share, Shares, io_status, nothing_shared, source_status};
 use crate::fetch::message::{
@@ -216,7 +216,8 @@ impl ShareServer {
         let options = &pull.options;
         let mut all_sources = Arc::default();
         let mut copy_links = CopyLinks::Forbidden;
-        let (opened, digest, slot) = match &request.content {
+        let mut by_digest = None;
+        let (opened, slot) = match &request.content {
             Requested::Path(path) => {
                 let (share, below) = self.shares.find(&context.peer, path)?;
                 if options.archive && !share.allows_archive {
@@ -233,7 +234,7 @@ impl ShareServer {
                 let slot = self.fetches.acquire(context.peer.node_id).await?;
                 let opened =
                     self.executor_for(&slot).blocking(move || share.open(&vfs, below)).await;
-                (opened.map_err(|e| source_status(&e, path))?, None, slot)
+                (opened.map_err(|e| source_status(&e, path))?, slot)
             }
             Requested::Digest(_) if options.archive => {
                 let message = "a fetch by digest cannot preserve the file's owner: fetch the file without \
@@ -242,9 +243,10 @@ impl ShareServer {
             }
             Requested::Digest(digest) => {
                 let digest = Digest(*digest);
-                let (dir, path) = self.find(&context, digest).await?;
+                let FoundFile { dir, path, full_path } = self.find(&context, digest).await?;
+                by_digest = Some((digest, full_path));
                 let slot = self.fetches.acquire(context.peer.node_id).await?;
-                (OpenedShare::Directory(dir, path), Some(digest), slot)
+                (OpenedShare::Directory(dir, path), slot)
             }
         };
         let executor = self.executor_for(&slot);
@@ -271,7 +273,6 @@ impl ShareServer {
         let mut plan = checking.await?;
         plan.set_node_id(Some(context.peer.node_id))
             .set_retries(RETRIES)
-            .set_digest(digest)
             .set_allow_changing(method == PULL_CHANGING)
             .set_all_sources(all_sources);
         plan.set_compress(request.compress.map(|level| level.min(MAX_LEVEL)));
@@ -279,8 +280,43 @@ impl ShareServer {
         // link.
         plan.set_name(is_whole_share.then(|| NAME.to_owned()));
         plan.on_progress(Arc::new(move |now| progress.send_modify(|latest| *latest = now.into())));
-        let sent = self.execute(opened, context.remote_addr, plan).await;
+        let caller = context.remote_addr;
+        let sent = match by_digest {
+            Some((digest, path)) => {
+                self.execute_by_digest(opened, caller, plan, digest, path).await
+            }
+            None => self.execute(opened, caller, plan).await,
+        };
         sent.map(PullEvent::Sent).map_err(|error| transfer_status(error, &request.content))
+    }
+
+    /// Sends the file at `full_path`, and stops offering it for `digest` if it is damaged.
+    async fn execute_by_digest(
+        self: &Arc<Self>,
+        opened: OpenedShare,
+        caller: SocketAddr,
+        mut plan: TransferPlan,
+        digest: Digest,
+        full_path: PathBuf,
+    ) -> Result<Summary, TransferError> {
+        let server = Arc::clone(self);
+        let path = full_path.clone();
+        // A caller that sees the damage cancels its call, so the result can come too late.
+        plan.set_digest(Some(digest)).on_hashed(Arc::new(move |read| {
+            if read != digest {
+                tracing::warn!(
+                    path = %path.display(),
+                    "a shared file no longer has the SHA-256 {digest}: restore it from another copy"
+                );
+                server.digests.forget(&path);
+            }
+        }));
+
+        let sent = self.execute(opened, caller, plan).await;
+        if matches!(sent, Err(TransferError::Source(_))) {
+            self.digests.forget(&full_path);
+        }
+        sent
     }
 
     async fn execute(
@@ -322,7 +358,7 @@ impl ShareServer {
         self: &Arc<Self>,
         context: &Context,
         digest: Digest,
-    ) -> Result<(SharedDir, PathBuf), Status> {
+    ) -> Result<FoundFile, Status> {
         let shares = self.shares.permitted(&context.peer);
         if shares.is_empty() {
             return Err(nothing_shared(&context.peer));
@@ -341,7 +377,8 @@ impl ShareServer {
         if let Some(found) = search(&self.glances, SearchEffort::Glance).await? {
             return Ok(found);
         }
-        search(&self.searches, SearchEffort::Everything).await?.ok_or_else(|| {
+        let everything = SearchEffort::Everything(self.endpoint.executor().now());
+        search(&self.searches, everything).await?.ok_or_else(|| {
             Status::new(
                 Code::NotFound,
                 format!("there is no shared file with the SHA-256 {digest}"),
