@@ -118,11 +118,11 @@ enum Layer {
     Beside,
     /// Share of the metrics in calls and puts; not measured by default
     Metrics,
-    /// Fetches by digest and by path from a share with `--keys` chunks; not measured by default
+    /// Fetches and misses by digest in a share with `--keys` chunks; not measured by default
     Chunks,
     /// SHA-256 on one core, compared with the command `openssl`; not measured by default
     Sha256,
-    /// Processor time for chunks of 4 KiB, compared with a plain call; not measured by default
+    /// Durable chunks of 4 KiB and 1 MiB, compared with a plain call; not measured by default
     SmallChunks,
     /// Accuracy of a rate limit; not measured by default
     Limited,

@@ -1,9 +1,9 @@
-//! Processor time for small chunks, compared with a call that hashes, writes, syncs and renames.
+//! Durable chunks per second and their processor time, compared with a call that hashes, writes, syncs and renames.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -16,40 +16,50 @@ use octopii_bench::report::{compare, head};
 
 use crate::cpu;
 
-const CHUNK_LEN: usize = 4096;
-const CHUNKS_PER_ROUND: u32 = 3000;
+/// The name of each size, its bytes, and the number of chunks in a round.
+const SIZES: [(&str, usize, u32); 2] = [("4 KiB", 4096, 2000), ("1 MiB", 1 << 20, 192)];
 const DEADLINE: Duration = Duration::from_secs(60);
 
 pub(crate) fn measure(dir: &Path, rounds: usize) -> Outcome<()> {
+    let inbox = dir.join("inbox");
     let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(2);
     let builder =
         |config: &Config| OctopiiNode::builder(Config { consensus: false, ..config.clone() });
     let receiver = builder(&configs[0])
-        .router(storing_router(dir.to_owned()))
-        .receive(INBOX, InboxPolicy::new(dir.join("inbox")));
+        .router(storing_router(inbox.clone()))
+        .receive(INBOX, InboxPolicy::new(&inbox));
     let receiver = runtime.block_on(receiver.start(&runtime))?;
     let sender = runtime.block_on(builder(&configs[1]).start(&runtime))?;
     let peer = sender.peer(receiver.local_addr());
 
-    let content = Bytes::from(vec![7; CHUNK_LEN]);
-    let call = async || -> Outcome<()> {
-        let stored: Digest = peer.call("store", &content, DEADLINE).await?;
-        if stored == Digest::of(&content) { Ok(()) } else { Err("the digests differ".into()) }
+    let call = async |content: &Bytes| -> Outcome<()> {
+        let stored: Digest = peer.call("store", content, DEADLINE).await?;
+        if stored == Digest::of(content) { Ok(()) } else { Err("the digests differ".into()) }
     };
-    let transfer = async || -> Outcome<()> {
+    let transfer = async |content: &Bytes| -> Outcome<()> {
         peer.send_chunk_verified(&ChunkSource::Memory(content.clone())).await?;
         Ok(())
     };
 
-    head("Chunks of 4 KiB, with a call that stores them as the reference", "chunks per CPU s");
-    for at_once in [1, 20] {
-        compare(
-            format!("{at_once} at a time"),
-            rounds,
-            || runtime.block_on(rate(at_once, &call)),
-            || runtime.block_on(rate(at_once, &transfer)),
-        )?;
+    let begun = Instant::now();
+    let elapsed = || Ok(begun.elapsed().as_secs_f64());
+    let clocks: [(_, &Clock<'_>); 2] =
+        [("chunks/s", &elapsed), ("chunks per CPU s", &cpu::seconds)];
+    for (unit, clock) in clocks {
+        head("Durable chunks, with a call that stores them as the reference", unit);
+        for (size, len, chunks) in SIZES {
+            for at_once in [1, 64] {
+                let content = Bytes::from(vec![7; len]);
+                let round = Round { inbox: &inbox, content, chunks, at_once, clock };
+                compare(
+                    format!("{size}, {at_once} at a time"),
+                    rounds,
+                    || runtime.block_on(round.rate(&call)),
+                    || runtime.block_on(round.rate(&transfer)),
+                )?;
+            }
+        }
     }
 
     runtime.block_on(sender.shutdown());
@@ -57,12 +67,29 @@ pub(crate) fn measure(dir: &Path, rounds: usize) -> Outcome<()> {
     Ok(())
 }
 
-/// Returns the number of chunks for each second of processor time, on both sides together.
-async fn rate(at_once: usize, send: &impl AsyncFn() -> Outcome<()>) -> Outcome<f64> {
-    let before = cpu::seconds()?;
-    let sending = stream::iter(0..CHUNKS_PER_ROUND).map(|_| send());
-    sending.buffer_unordered(at_once).try_collect::<()>().await?;
-    Ok(f64::from(CHUNKS_PER_ROUND) / (cpu::seconds()? - before))
+/// Returns seconds. Processor time is that of both sides together.
+type Clock<'a> = dyn Fn() -> Outcome<f64> + 'a;
+
+struct Round<'a> {
+    inbox: &'a Path,
+    content: Bytes,
+    chunks: u32,
+    at_once: usize,
+    clock: &'a Clock<'a>,
+}
+
+impl Round<'_> {
+    /// Returns the number of chunks for each second of the clock.
+    async fn rate(&self, send: &impl AsyncFn(&Bytes) -> Outcome<()>) -> Outcome<f64> {
+        fs::create_dir_all(self.inbox)?;
+        let before = (self.clock)()?;
+        let sending = stream::iter(0..self.chunks).map(|_| send(&self.content));
+        sending.buffer_unordered(self.at_once).try_collect::<()>().await?;
+        let seconds = (self.clock)()? - before;
+
+        fs::remove_dir_all(self.inbox)?;
+        Ok(f64::from(self.chunks) / seconds)
+    }
 }
 
 fn storing_router(dir: PathBuf) -> Router {
