@@ -86,10 +86,6 @@ fn run_in_child(name: &str, seed: u64) {
         .args(["--exact", name, "--include-ignored", "--nocapture", "--test-threads=1"])
         .env(CHILD_SEED, seed.to_string())
         .stdin(Stdio::null());
-    // Another test can have changed the working directory to a temporary one.
-    if let Some(crate_dir) = std::env::var_os("CARGO_MANIFEST_DIR") {
-        child.current_dir(crate_dir);
-    }
     let starter = std::thread::spawn(move || {
         #[cfg(target_os = "linux")]
         unshare_descriptors();

@@ -4,7 +4,6 @@
     reason = "the documented lines have no error handling; the test checks their effects"
 )]
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii::{ChunkSource, OctopiiNode, OctopiiRuntime};
@@ -15,10 +14,8 @@ use crate::config;
 #[test]
 fn documented_lines_run() {
     let home = tempdir().unwrap();
-    // The other tests of this binary use only absolute paths.
-    let before = std::env::current_dir().unwrap();
-    std::env::set_current_dir(home.path()).unwrap();
-    std::fs::write("bigfile.dat", vec![3; 1_200_000]).unwrap();
+    let path = home.path().join("bigfile.dat");
+    std::fs::write(&path, vec![3; 1_200_000]).unwrap();
 
     let runtime = OctopiiRuntime::new(4); // 4 worker threads
     runtime.block_on(async { /* all operations run in the isolated pool */ });
@@ -31,20 +28,18 @@ fn documented_lines_run() {
     runtime.block_on(async {
         let peer = node.connect(other.local_addr()).await.unwrap();
 
-        let chunk = ChunkSource::File(PathBuf::from("bigfile.dat"));
+        let chunk = ChunkSource::File(path.clone());
         let results = node.transfer_chunk_to_peers(chunk, peers, timeout).await; // peers: Vec<SocketAddr>, concurrently
         assert!(
             results.iter().all(|result| result.success && result.checksum_verified),
             "{results:?}"
         );
 
-        let chunk = ChunkSource::File(PathBuf::from("bigfile.dat"));
+        let chunk = ChunkSource::File(path.clone());
         peer.send(rpc_message).await; // fast
         peer.send_chunk_verified(&chunk).await; // concurrent, on the same connection
     });
     assert_eq!(runtime.block_on(taking).unwrap(), "ping");
     assert_eq!(std::fs::read(inbox.join("bigfile.dat")).unwrap(), vec![3; 1_200_000]);
     assert!(!inbox.join("bigfile (1).dat").exists(), "the receiver already had the content");
-    // Stores need a working directory that exists.
-    std::env::set_current_dir(before).unwrap();
 }
