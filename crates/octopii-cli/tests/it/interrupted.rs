@@ -285,12 +285,6 @@ impl Supply {
         chain
     }
 
-    /// Returns what the sender has logged so far.
-    fn log(&mut self) -> &[String] {
-        self.all.extend(self.lines.try_iter());
-        &self.all
-    }
-
     /// Reads the log until the sender ends.
     fn end(&mut self) {
         self.all.extend(self.lines.iter());
@@ -317,6 +311,9 @@ fn supplied(line: &str) -> Option<(String, Option<String>, u64)> {
 }
 
 /// Kills a relay in a chain of three receivers. Restarts it in every second run.
+///
+/// How much the relay has forwarded by then depends on the machine's load.
+/// `relays_forward_blocks_before_they_have_all` checks that in virtual time.
 #[test]
 fn after_relay_kill_the_others_receive_everything() {
     let mut scene = Scene::new("the relay", 3);
@@ -330,17 +327,9 @@ fn after_relay_kill_the_others_receive_everything() {
         assert_eq!(chain.len(), 3, "{:?}", supply.from);
         // Kill either the middle receiver or the first one. Both are relays.
         let place = if run / 2 % 2 == 0 { 1 } else { 0 };
-        let number =
-            |address: &String| scene.addresses.iter().position(|other| other == address).unwrap();
-        let [victim, next] = [number(&chain[place]), number(&chain[place + 1])];
+        let victim = scene.addresses.iter().position(|address| *address == chain[place]).unwrap();
         let at = scene.point();
         scene.until(victim, at, &mut sender);
-        assert!(
-            scene.part(next) > 0,
-            "the relay has forwarded nothing of {at} bytes. The next receiver has finished: {}. {:#?}",
-            scene.place(next).exists(),
-            supply.log()
-        );
         receivers[victim].kill();
         let written = scene.part(victim);
         assert!(!scene.place(victim).exists());

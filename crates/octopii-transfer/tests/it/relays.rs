@@ -68,6 +68,28 @@ async fn sender_uploads_chunk_about_once() {
     }
 }
 
+#[simulated]
+async fn relays_forward_blocks_before_they_have_all() {
+    let a = Node::new(1);
+    let peers: Vec<_> = (2..5).map(Node::new).collect();
+    let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
+    let to = addrs(&peers);
+    let data = content(8 * BLOCK);
+    let source = ChunkSource::File(a.source("f", &data));
+    let watch = Watch::default();
+
+    let sending = a.transfer.send_to_all(&source, to.clone(), chain(watch.options()));
+    let halfway = async {
+        eventually("half of the chunk", async || watch.of(to[0]).1 >= 4 * BLOCK as u64).await;
+        to.iter().map(|peer| watch.of(*peer).1).collect::<Vec<_>>()
+    };
+    let (results, verified) = tokio::join!(sending, halfway);
+
+    assert!(verified.iter().all(|bytes| (1..data.len() as u64).contains(bytes)), "{verified:?}");
+    assert_all_have(&peers, &results, &data);
+    assert!(uploaded(&a, &to).await < data.len() as u64 * 5 / 4, "the sender has supplied them");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn small_and_empty_chunks_are_relayed() {
     let a = Node::new(1);
