@@ -193,6 +193,12 @@ pub fn heal_replicas<'a, T: 'a>(nodes: impl IntoIterator<Item = &'a Replica<T>>)
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Cluster {
+    /// Wraps nodes that a simulated test has started itself.
+    #[doc(hidden)]
+    pub fn from_parts(nodes: Vec<OctopiiNode>, configs: Configs) -> Self {
+        Self { nodes, configs }
+    }
+
     /// Returns the configuration of each node, for a restart.
     pub fn configs(&self) -> &[Config] {
         &self.configs

@@ -3,11 +3,11 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 
-use crate::joining::Cluster;
+use crate::joining::IssuingCluster;
 use crate::{Running, failed, free_addresses, isolate_lock, stderr, succeeded};
 
 /// Starts a `kv lock` whose command ends with its standard input, and waits until it has the lock.
-fn hold(cluster: &Cluster, name: &str, identity: &str) -> Child {
+fn hold(cluster: &IssuingCluster, name: &str, identity: &str) -> Child {
     let lock =
         ["kv", "lock", name, "--ttl", "5s", "--node", &cluster.first, "--identity", identity];
     let mut command = cluster.home.command(&lock);
@@ -34,7 +34,7 @@ fn loses(mut holder: Child, expected: &str) {
 
 #[test]
 fn holder_names_its_revocation() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     cluster.issue("101", "app.pem", &[]);
     let holder = hold(&cluster, "job", "app.pem");
     succeeded(&cluster.operator(&["cluster", "revoke", "101"]));
@@ -43,7 +43,7 @@ fn holder_names_its_revocation() {
 
 #[test]
 fn holder_keeps_its_lock_only_with_a_renewed_certificate() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     let path = |name| cluster.home.path().join(name);
     cluster.issue("101", "next.pem", &["--certificate-ttl", "1h"]);
     assert_eq!(
@@ -64,7 +64,7 @@ fn holder_keeps_its_lock_only_with_a_renewed_certificate() {
 
 #[test]
 fn watch_goes_on_with_a_renewed_certificate() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     let path = |name| cluster.home.path().join(name);
     let put = |value| succeeded(&cluster.operator(&["kv", "put", "key", value]));
     put("before");
@@ -83,7 +83,7 @@ fn watch_goes_on_with_a_renewed_certificate() {
 
 #[test]
 fn receiver_and_share_remember_a_revocation() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     let home = &cluster.home;
     succeeded(&home.run(&["cluster", "issue", "--id", "2", "--out", "receiver.pem"]));
     cluster.issue("101", "stolen.pem", &[]);
@@ -106,7 +106,7 @@ fn receiver_and_share_remember_a_revocation() {
 
 #[test]
 fn id_of_a_member_causes_warnings() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     let _members = [2, 3].map(|id| cluster.join(id, &cluster.first));
     assert_eq!(cluster.issue("101", "app.pem", &[]), "");
     let warning = cluster.issue("2", "shop.pem", &[]);
@@ -125,7 +125,7 @@ fn id_of_a_member_causes_warnings() {
 
 #[test]
 fn send_does_not_repeat_old_revocations() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     succeeded(&cluster.operator(&["cluster", "revoke", "201"]));
     cluster.write("file", &"content".repeat(200_000));
     let sent =
@@ -136,7 +136,7 @@ fn send_does_not_repeat_old_revocations() {
 
 #[test]
 fn every_receiver_gets_the_revocation_whatever_its_role() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     let home = &cluster.home;
     cluster.issue("100", "receiver.pem", &[]);
     cluster.issue("101", "stolen.pem", &[]);

@@ -16,13 +16,13 @@ use crate::{
     three_free_ports,
 };
 
-struct Cluster {
+struct ProcessCluster {
     home: Home,
     addresses: BTreeMap<u64, SocketAddr>,
     nodes: BTreeMap<u64, Running>,
 }
 
-impl Cluster {
+impl ProcessCluster {
     /// Starts three nodes that take snapshots often.
     fn start() -> Self {
         let home = Home::new();
@@ -125,7 +125,7 @@ fn stream_of_puts(
 
 #[test]
 fn acknowledged_keys_survive_leader_kill_and_lost_follower() {
-    let mut cluster = Cluster::start();
+    let mut cluster = ProcessCluster::start();
     let runtime = OctopiiRuntime::new(2);
 
     // Every node accepts writes.
@@ -274,7 +274,7 @@ fn up_can_be_stopped_while_its_nodes_start() {
 
 #[test]
 fn status_lists_missing_voters() {
-    let mut cluster = Cluster::start();
+    let mut cluster = ProcessCluster::start();
     let addr = free_addresses(1)[0].to_string();
     let _fourth =
         cluster.home.start(&["node", "--id", "4", "--bind", &addr, "--data-dir", "node4"]);
@@ -300,9 +300,9 @@ fn status_lists_missing_voters() {
 
 #[test]
 fn status_says_when_a_member_may_stop() {
-    let mut cluster = Cluster::start();
+    let mut cluster = ProcessCluster::start();
     let all = cluster.all();
-    let status = |cluster: &Cluster, options: &str| {
+    let status = |cluster: &ProcessCluster, options: &str| {
         cluster
             .home
             .run(&format!("cluster status --node {all} {options}").split(' ').collect::<Vec<_>>())
@@ -332,7 +332,7 @@ fn status_says_when_a_member_may_stop() {
 
 #[test]
 fn transfer_of_the_leadership_can_be_awaited() {
-    let cluster = Cluster::start();
+    let cluster = ProcessCluster::start();
     let next = cluster.leader() % 3 + 1;
     let all = cluster.all();
     let transfer = [

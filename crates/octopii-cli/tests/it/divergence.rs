@@ -17,7 +17,7 @@ use crate::members::{addresses, alone, ready};
 use crate::{Home, Running, failed, stderr, stdout, succeeded};
 
 /// Two voters with the key `k`. Node 2 has diverged, and has an HTTP port.
-struct Cluster {
+struct DivergedCluster {
     nodes: Vec<Running>,
     healthy: String,
     diverged: String,
@@ -26,7 +26,7 @@ struct Cluster {
     home: Home,
 }
 
-impl Cluster {
+impl DivergedCluster {
     fn start() -> Self {
         Self::start_with_vote(true)
     }
@@ -153,8 +153,8 @@ fn object(output: &Output) -> Value {
 
 #[test]
 fn only_a_forced_removal_leaves_a_diverged_voter_alone() {
-    let cluster = Cluster::start();
-    let Cluster { home, healthy, diverged, .. } = &cluster;
+    let cluster = DivergedCluster::start();
+    let DivergedCluster { home, healthy, diverged, .. } = &cluster;
     let refusal = eventually_blocking("the refusal", || {
         let output = home.run(&["cluster", "remove", "1", "--node", healthy]);
         assert!(!output.status.success());
@@ -180,7 +180,7 @@ fn only_a_forced_removal_leaves_a_diverged_voter_alone() {
 
 #[test]
 fn backup_restore_and_recovery_name_a_diverged_state() {
-    let mut cluster = Cluster::start();
+    let mut cluster = DivergedCluster::start();
     let name = cluster.diverged.replace("127.0.0.1", "localhost");
     for (node, file, is_diverged) in [(&cluster.healthy, "good", false), (&name, "bad", true)] {
         let backup = cluster.eventually(&["--json", "cluster", "backup", file, "--node", node]);
@@ -207,7 +207,7 @@ fn backup_restore_and_recovery_name_a_diverged_state() {
 
 #[test]
 fn diverged_gateway_forwards_writes_without_its_revision() {
-    let cluster = Cluster::start();
+    let cluster = DivergedCluster::start();
     let put = cluster.eventually(&["--json", "kv", "put", "k", "w", "--node", &cluster.healthy]);
     let seen = object(&put)["revision"].as_u64().unwrap();
 
@@ -310,8 +310,8 @@ fn status_and_backup_name_a_dispute() {
 
 #[test]
 fn diverged_learner_replaces_a_voter_only_by_force_and_with_a_warning() {
-    let cluster = Cluster::start_with_vote(false);
-    let Cluster { home, healthy, .. } = &cluster;
+    let cluster = DivergedCluster::start_with_vote(false);
+    let DivergedCluster { home, healthy, .. } = &cluster;
     eventually_blocking("the refusal", || {
         let output = home.run(&["cluster", "replace", "1", "--node", healthy]);
         if stderr(&output).contains("learner 2 cannot replace") { Ok(()) } else { Err(output) }
@@ -323,8 +323,8 @@ fn diverged_learner_replaces_a_voter_only_by_force_and_with_a_warning() {
 
 #[test]
 fn diverged_node_releases_what_was_taken_through_it() {
-    let cluster = Cluster::start();
-    let Cluster { home, healthy, diverged, .. } = &cluster;
+    let cluster = DivergedCluster::start();
+    let DivergedCluster { home, healthy, diverged, .. } = &cluster;
     for words in [&["lock", "job"][..], &["hold", "held", "v"]] {
         let options = ["--ttl=1h", "--timeout=60s", "--node", diverged, "--", "true"];
         let mut command = home.command(&[&["kv"], words, &options].concat());

@@ -10,13 +10,13 @@ use serde_json::Value;
 
 use crate::{Home, Running, failed, free_addresses, signal, stderr, succeeded};
 
-pub(crate) struct Cluster {
+pub(crate) struct IssuingCluster {
     pub(crate) home: Home,
     pub(crate) first: String,
     node: Running,
 }
 
-impl Cluster {
+impl IssuingCluster {
     /// Starts one node that issues certificates.
     pub(crate) fn new() -> Self {
         let home = Home::new();
@@ -104,7 +104,7 @@ impl Cluster {
 
 #[test]
 fn node_joins_with_token_and_rotates_its_key() {
-    let mut cluster = Cluster::new();
+    let mut cluster = IssuingCluster::new();
     cluster.write("token", &cluster.token(&[]));
     let second = free_addresses(1)[0].to_string();
     let join = ["node", "--join", "token", "--bind", &second, "--data-dir", "two"];
@@ -120,7 +120,7 @@ fn node_joins_with_token_and_rotates_its_key() {
     // restart with the same command.
     node.kill();
     cluster.node.kill();
-    cluster.node = Cluster::start_first(&cluster.home, &cluster.first);
+    cluster.node = IssuingCluster::start_first(&cluster.home, &cluster.first);
     node = cluster.home.start(&join);
     let third = ["node", "--join", "token", "--bind", "127.0.0.1:0", "--data-dir", "three"];
     failed(&cluster.home.run(&third), 1, "has used this join token");
@@ -149,7 +149,7 @@ fn node_joins_with_token_and_rotates_its_key() {
 
     // The issuing node has a record of all certificates, although it was killed after each.
     cluster.node.kill();
-    cluster.node = Cluster::start_first(&cluster.home, &cluster.first);
+    cluster.node = IssuingCluster::start_first(&cluster.home, &cluster.first);
     let issued = |args: &[&str]| -> Vec<Value> {
         let shown =
             succeeded(&cluster.operator(&[&["--json", "cluster", "issued"], args].concat()));
@@ -194,7 +194,7 @@ fn node_joins_with_token_and_rotates_its_key() {
 /// Running nodes move to a new authority. Afterwards the old authority can admit no nodes.
 #[test]
 fn authority_is_replaced_in_a_running_cluster() {
-    let mut cluster = Cluster::new();
+    let mut cluster = IssuingCluster::new();
     let second = free_addresses(1)[0].to_string();
     cluster.write("token", &cluster.token(&[]));
     let _node = cluster.home.start(&[
@@ -225,7 +225,7 @@ fn authority_is_replaced_in_a_running_cluster() {
     failed(&cluster.home.run(&["cluster", "succeed"]), 1, "exists");
     for step in steps {
         cluster.node.kill();
-        cluster.node = Cluster::start_with(&cluster.home, &cluster.first, step);
+        cluster.node = IssuingCluster::start_with(&cluster.home, &cluster.first, step);
         let operator = format!("by-{step}");
         let token = || {
             let to =
@@ -266,7 +266,7 @@ fn authority_is_replaced_in_a_running_cluster() {
 
 #[test]
 fn revoked_node_stays_revoked() {
-    let mut cluster = Cluster::new();
+    let mut cluster = IssuingCluster::new();
     let second = free_addresses(1)[0].to_string();
     cluster.write("token", &cluster.token(&["--id", "7"]));
     let _node = cluster.home.start(&[
@@ -280,7 +280,7 @@ fn revoked_node_stays_revoked() {
         "two",
     ]);
     let _client = cluster.client(&cluster.token(&["--id", "8", "--role", "client"]), "c");
-    let put = |cluster: &Cluster, identity: &str| {
+    let put = |cluster: &IssuingCluster, identity: &str| {
         cluster.home.run(&["kv", "put", "k", "v", "--node", &cluster.first, "--identity", identity])
     };
     succeeded(&put(&cluster, "two/identity.pem"));
@@ -296,7 +296,7 @@ fn revoked_node_stays_revoked() {
     succeeded(&cluster.operator(&signed));
     failed(&put(&cluster, "c/identity.pem"), 4, "revoked");
     cluster.node.kill();
-    cluster.node = Cluster::start_first(&cluster.home, &cluster.first);
+    cluster.node = IssuingCluster::start_first(&cluster.home, &cluster.first);
     failed(&put(&cluster, "c/identity.pem"), 4, "revoked");
     let shown = succeeded(&cluster.operator(&["cluster", "revoked"]));
     assert_eq!(shown, "node 7\nnode 8\n");
@@ -304,7 +304,7 @@ fn revoked_node_stays_revoked() {
 
 #[test]
 fn tokens_are_listed_revoked_and_bound_to_a_role() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     let (client, withdrawn) =
         (cluster.token(&["--role", "client", "--id", "50"]), cluster.token(&["--ttl", "5m"]));
     let ids: Vec<_> =
@@ -343,7 +343,7 @@ fn tokens_are_listed_revoked_and_bound_to_a_role() {
 
 #[test]
 fn token_is_neither_an_argument_nor_logged() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     let token = cluster.token(&[]);
     let output = cluster.home.run(&["node", "--join", &token, "--data-dir", "two"]);
     failed(&output, 1, "every user of this machine can read");
@@ -386,7 +386,7 @@ fn token_is_neither_an_argument_nor_logged() {
 /// The used token is deleted, and the platform gives a group access to the volume.
 #[test]
 fn joined_node_restarts_with_an_unchanged_command() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     cluster.write("token", &cluster.token(&[]));
     let second = free_addresses(1)[0].to_string();
     let join =
@@ -406,7 +406,7 @@ fn joined_node_restarts_with_an_unchanged_command() {
 
 #[test]
 fn expired_node_names_the_way_to_its_next_certificate() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     let token = cluster.token(&["--role", "client", "--id", "7", "--certificate-ttl", "8s"]);
     let expired = std::time::Instant::now() + std::time::Duration::from_secs(10);
     assert_eq!(cluster.client(&token, "app").line()["node"], 7);
@@ -448,7 +448,7 @@ fn expired_node_names_the_way_to_its_next_certificate() {
 
 #[test]
 fn key_outside_the_prefixes_imports_nothing() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     let run = |line: &str| cluster.home.run(&Vec::from_iter(line.split(' ')));
     succeeded(&run("cluster issue --role client --id 7 --prefix app/ --out app.pem"));
     // More than one transaction. The last key is not the largest, which the import tries first.
@@ -465,7 +465,7 @@ fn key_outside_the_prefixes_imports_nothing() {
 
 #[test]
 fn watches_and_waiters_of_a_revoked_client_end() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     succeeded(
         &cluster
             .home
@@ -508,7 +508,7 @@ fn watches_and_waiters_of_a_revoked_client_end() {
 
 #[test]
 fn token_list_shows_the_rights() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     cluster.token(&[]);
     cluster.token(&["--role", "client", "--read-only", "--certificate-ttl", "3d"]);
     let [plain, limited] = &cluster.tokens()[..] else { panic!() };

@@ -7,10 +7,10 @@ use octopii::OctopiiRuntime;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::balancer::Balancer;
-use crate::joining::Cluster;
+use crate::joining::IssuingCluster;
 use crate::{free_addresses, isolate_lock, succeeded};
 
-fn through(cluster: &Cluster, addr: &str, args: &[&str]) -> String {
+fn through(cluster: &IssuingCluster, addr: &str, args: &[&str]) -> String {
     succeeded(
         &cluster
             .home
@@ -24,7 +24,7 @@ fn balance(runtime: &OctopiiRuntime, nodes: &[&str]) -> Balancer {
 
 #[test]
 fn any_member_leads_to_the_issuing_node() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     let (_node, second) = cluster.join(2, &cluster.first);
     assert!(
         through(&cluster, &second, &["token", "create", "--id", "9"]).starts_with("octopii-join-")
@@ -36,7 +36,7 @@ fn any_member_leads_to_the_issuing_node() {
 
 #[test]
 fn node_joins_through_a_balancer_with_its_own_port() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     let (_second, second) = cluster.join(2, &cluster.first);
     let runtime = OctopiiRuntime::new(1);
     let dead = free_addresses(1)[0].to_string();
@@ -49,7 +49,7 @@ fn node_joins_through_a_balancer_with_its_own_port() {
 
 #[test]
 fn holder_keeps_its_lock_when_its_node_behind_a_balancer_goes_silent() {
-    let cluster = Cluster::new();
+    let cluster = IssuingCluster::new();
     let [(frozen, second), (_third, third)] = [2, 3].map(|id| cluster.join(id, &cluster.first));
     let runtime = OctopiiRuntime::new(1);
     let balancer = balance(&runtime, &[&second, &third]);

@@ -44,7 +44,7 @@ impl Node {
 }
 
 /// Three nodes. Indexes count from the first leader.
-struct Cluster<'a> {
+struct FailoverCluster<'a> {
     scenario: &'a mut Scenario,
     authority: ClusterAuthority,
     names: [&'static str; 3],
@@ -94,11 +94,11 @@ impl DatagramSocket for Nat {
     }
 }
 
-fn with_cluster(packet_faults: PacketFaults, test: fn(&mut Cluster<'_>)) {
+fn with_cluster(packet_faults: PacketFaults, test: fn(&mut FailoverCluster<'_>)) {
     with_nodes(packet_faults, Node::default, test);
 }
 
-fn with_nodes(packet_faults: PacketFaults, node: fn() -> Node, test: fn(&mut Cluster<'_>)) {
+fn with_nodes(packet_faults: PacketFaults, node: fn() -> Node, test: fn(&mut FailoverCluster<'_>)) {
     let latency = Duration::from_millis(1);
     for seed in sweep(1, 2) {
         let options = Options {
@@ -123,7 +123,7 @@ fn with_nodes(packet_faults: PacketFaults, node: fn() -> Node, test: fn(&mut Clu
             let (leader, mut names) = (nodes.iter().position(leads).unwrap(), NODES);
             names.rotate_left(leader);
             nodes.rotate_left(leader);
-            test(&mut Cluster { scenario, authority, names, nodes });
+            test(&mut FailoverCluster { scenario, authority, names, nodes });
         });
     }
 }
@@ -186,7 +186,7 @@ async fn write(
     }
 }
 
-impl Cluster<'_> {
+impl FailoverCluster<'_> {
     /// Starts a client that asks the first leader first.
     fn start_client(&mut self) -> Rc<Node> {
         let (identity, names) = (self.authority.issue_as(9, PeerRole::Client).unwrap(), self.names);

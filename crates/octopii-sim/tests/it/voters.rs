@@ -39,13 +39,13 @@ enum Request {
     Replace { old: NodeId, new: NodeId },
 }
 
-struct Cluster<'a> {
+struct VoterCluster<'a> {
     scenario: &'a mut Scenario,
     nodes: [Rc<Node>; 5],
 }
 
 /// Runs `test` with one voter for each of the `disks`. The other machines wait to be added.
-fn with_cluster(disks: &[Range<u64>], test: fn(&mut Cluster<'_>)) {
+fn with_cluster(disks: &[Range<u64>], test: fn(&mut VoterCluster<'_>)) {
     for seed in sweep(1, 2) {
         let disks = disks.to_vec();
         Scenario::run(seed, Options::default(), move |scenario| {
@@ -61,7 +61,7 @@ fn with_cluster(disks: &[Range<u64>], test: fn(&mut Cluster<'_>)) {
                     run(machine, identity.clone(), voters, Rc::clone(&node))
                 });
             }
-            test(&mut Cluster { scenario, nodes });
+            test(&mut VoterCluster { scenario, nodes });
         });
     }
 }
@@ -101,7 +101,7 @@ impl Node {
     }
 }
 
-impl Cluster<'_> {
+impl VoterCluster<'_> {
     fn node(&self, id: NodeId) -> Rc<Node> {
         Rc::clone(&self.nodes[id as usize - 1])
     }
@@ -138,7 +138,7 @@ impl Cluster<'_> {
     }
 }
 
-fn survives_its_leader<const N: usize>(cluster: &mut Cluster<'_>) {
+fn survives_its_leader<const N: usize>(cluster: &mut VoterCluster<'_>) {
     let ids: [NodeId; N] = cluster.roles();
     // Only a process that is killed leaves a closed port, which starts an election at once.
     if cluster.scenario.seed() == 0 {

@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep};
 
 use self::fixture::Program::{New, Old};
 use self::fixture::{
-    Cluster, Storage, ann, assert_refused, has_event, has_event_with, is_diverged, try_start,
-    until_diverged,
+    DivergingCluster, Storage, ann, assert_refused, has_event, has_event_with, is_diverged,
+    try_start, until_diverged,
 };
 use crate::evolution::assert_rejected;
 
@@ -23,7 +23,7 @@ use crate::evolution::assert_rejected;
 #[simulated]
 async fn outvoted_leader_stops_answering_until_its_repair() {
     for storage in [Storage::Disk, Storage::Memory] {
-        let mut cluster = Cluster::start(storage, &[New, Old, Old], u64::MAX).await;
+        let mut cluster = DivergingCluster::start(storage, &[New, Old, Old], u64::MAX).await;
         cluster.nodes[0].propose("-ann").await.unwrap();
         let skipped = Instant::now();
         until_diverged(&cluster.nodes[0]).await;
@@ -67,7 +67,7 @@ async fn outvoted_leader_stops_answering_until_its_repair() {
 
 #[simulated]
 async fn member_that_replays_the_command_with_the_new_program_agrees_again() {
-    let mut cluster = Cluster::start(Storage::Disk, &[New, New, Old], u64::MAX).await;
+    let mut cluster = DivergingCluster::start(Storage::Disk, &[New, New, Old], u64::MAX).await;
     cluster.nodes[0].propose("-ann").await.unwrap();
     until_diverged(&cluster.nodes[2]).await;
     assert_eq!(ann(&cluster.nodes[1]).await, "absent");
@@ -79,7 +79,7 @@ async fn member_that_replays_the_command_with_the_new_program_agrees_again() {
 #[simulated]
 async fn state_is_saved_before_a_snapshot_of_the_leader_replaces_it() {
     for storage in [Storage::Disk, Storage::Memory] {
-        let mut cluster = Cluster::start(storage, &[New, New, Old], 0).await;
+        let mut cluster = DivergingCluster::start(storage, &[New, New, Old], 0).await;
         cluster.nodes[0].propose("-ann").await.unwrap();
         until_diverged(&cluster.nodes[2]).await;
         cluster.nodes[2].shutdown().await;
@@ -95,7 +95,7 @@ async fn state_is_saved_before_a_snapshot_of_the_leader_replaces_it() {
 
 #[simulated]
 async fn second_skipped_command_does_not_end_the_divergence() {
-    let mut cluster = Cluster::start(Storage::Memory, &[New, New, Old], u64::MAX).await;
+    let mut cluster = DivergingCluster::start(Storage::Memory, &[New, New, Old], u64::MAX).await;
     cluster.nodes[0].propose("-ann").await.unwrap();
     until_diverged(&cluster.nodes[2]).await;
     assert_rejected(cluster.nodes[0].propose("!bob").await, &["unknown command"]);
@@ -111,7 +111,7 @@ async fn second_skipped_command_does_not_end_the_divergence() {
 
 #[simulated]
 async fn removals_keep_the_good_state_unless_they_are_forced() {
-    let mut cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    let mut cluster = DivergingCluster::with_diverged_third(Storage::Disk).await;
     assert_refused(cluster.nodes[0].remove_member(2).await, "node 3 has diverged");
     assert_refused(cluster.nodes[2].remove_member(1).await, "node 3 has diverged");
 
@@ -132,7 +132,7 @@ async fn removals_keep_the_good_state_unless_they_are_forced() {
 
 #[simulated]
 async fn forced_removals_clear_the_mark_only_with_the_last_good_voter() {
-    let cluster = Cluster::with_diverged_third(Storage::Memory).await;
+    let cluster = DivergingCluster::with_diverged_third(Storage::Memory).await;
     let operator = cluster.operator(&[0]);
     operator.force_removal(2, None).await.unwrap();
     sleep(Duration::from_secs(2)).await;
@@ -146,7 +146,7 @@ async fn forced_removals_clear_the_mark_only_with_the_last_good_voter() {
 /// With its vote, the two faulty members would be the majority.
 #[simulated]
 async fn learner_with_the_same_fault_gets_no_vote() {
-    let cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    let cluster = DivergingCluster::with_diverged_third(Storage::Disk).await;
     cluster.nodes[1].shutdown().await;
     cluster.nodes[0].remove_member(2).await.unwrap();
 
@@ -167,7 +167,7 @@ async fn learner_with_the_same_fault_gets_no_vote() {
 
 #[simulated]
 async fn diverged_member_reveals_no_revision_of_its_own() {
-    let cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    let cluster = DivergingCluster::with_diverged_third(Storage::Disk).await;
     let diverged = &cluster.nodes[2];
     diverged.propose("+bob").await.unwrap();
     let revision = cluster.nodes[0].current_revision().await.unwrap();
@@ -180,7 +180,7 @@ async fn diverged_member_reveals_no_revision_of_its_own() {
 
 #[simulated]
 async fn diverged_member_serves_no_repair() {
-    let cluster = Cluster::start(Storage::Disk, &[New, Old, Old], u64::MAX).await;
+    let cluster = DivergingCluster::start(Storage::Disk, &[New, Old, Old], u64::MAX).await;
     cluster.nodes[0].propose("-ann").await.unwrap();
     until_diverged(&cluster.nodes[0]).await;
     cluster.nodes[1].shutdown().await;
@@ -197,7 +197,7 @@ async fn diverged_member_serves_no_repair() {
 
 #[simulated]
 async fn leader_refuses_a_forwarded_command_that_its_program_rejects() {
-    let cluster = Cluster::start(Storage::Disk, &[Old, New, Old], u64::MAX).await;
+    let cluster = DivergingCluster::start(Storage::Disk, &[Old, New, Old], u64::MAX).await;
     assert_rejected(cluster.nodes[1].propose("-ann").await, &["unknown command"]);
     sleep(Duration::from_secs(1)).await;
     for node in &cluster.nodes {

@@ -5,12 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::ops::Deref;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use octopii::testing::{self, Configs};
+use octopii::testing::{self, Cluster};
 use octopii::{
     Address, Client, Config, NodeBuilder, OctopiiNode, OctopiiRuntime, Replica, Replicated,
     Settings, StartError,
@@ -73,13 +72,7 @@ pub(crate) fn patient(mut config: Config) -> Config {
     config
 }
 
-/// Like [`testing::Cluster`], whose nodes always have real sockets.
-pub(crate) struct Cluster {
-    nodes: Vec<OctopiiNode>,
-    configs: Configs,
-}
-
-/// Starts a cluster, and waits until each node knows a leader.
+/// Like [`testing::cluster`], whose nodes always have real sockets.
 pub(crate) async fn cluster(count: usize) -> Cluster {
     let configs = testing::configs(count);
     let mut nodes = Vec::new();
@@ -89,27 +82,7 @@ pub(crate) async fn cluster(count: usize) -> Cluster {
     for node in &nodes {
         node.wait_for_leader(DEADLINE).await.unwrap();
     }
-    Cluster { nodes, configs }
-}
-
-impl Cluster {
-    pub(crate) fn configs(&self) -> &[Config] {
-        &self.configs
-    }
-
-    pub(crate) async fn shutdown(self) {
-        for node in &self.nodes {
-            node.shutdown().await;
-        }
-    }
-}
-
-impl Deref for Cluster {
-    type Target = [OctopiiNode];
-
-    fn deref(&self) -> &[OctopiiNode] {
-        &self.nodes
-    }
+    Cluster::from_parts(nodes, configs)
 }
 
 /// A replicated list of the applied commands.

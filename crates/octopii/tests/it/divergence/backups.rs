@@ -11,13 +11,14 @@ use tokio::time::sleep;
 
 use super::fixture::Program::{New, Old};
 use super::fixture::{
-    Cluster, Storage, ann, has_event, has_event_with, is_diverged, try_start, until_diverged,
+    DivergingCluster, Storage, ann, has_event, has_event_with, is_diverged, try_start,
+    until_diverged,
 };
 use crate::fixture::lead;
 
 #[simulated]
 async fn backup_of_a_diverged_state_says_so_until_its_restore() {
-    let cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    let cluster = DivergingCluster::with_diverged_third(Storage::Disk).await;
     for (at, is_diverged) in [(0, false), (2, true)] {
         assert_eq!(cluster.nodes[at].backup().await.unwrap().is_diverged(), is_diverged);
         assert_eq!(cluster.operator(&[at]).backup().await.unwrap().is_diverged(), is_diverged);
@@ -28,7 +29,7 @@ async fn backup_of_a_diverged_state_says_so_until_its_restore() {
         assert_eq!(restored_mark(dir.path()).unwrap(), Some(mark));
     }
 
-    let in_memory = Cluster::with_diverged_third(Storage::Memory).await;
+    let in_memory = DivergingCluster::with_diverged_third(Storage::Memory).await;
     let dir = tempfile::tempdir().unwrap();
     restore(dir.path(), &mut &in_memory.backup_through(&[2]).await[..]).unwrap();
     assert_eq!(restored_mark(dir.path()).unwrap(), None);
@@ -36,7 +37,7 @@ async fn backup_of_a_diverged_state_says_so_until_its_restore() {
 
 #[simulated]
 async fn backup_without_a_quorum_does_not_blame_the_network() {
-    let cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    let cluster = DivergingCluster::with_diverged_third(Storage::Disk).await;
     cluster.nodes[0].shutdown().await;
     cluster.nodes[1].shutdown().await;
     let client = cluster.operator_with(&[2], Duration::from_secs(3));
@@ -46,7 +47,7 @@ async fn backup_without_a_quorum_does_not_blame_the_network() {
 
 #[simulated]
 async fn restore_and_recovery_know_of_a_dispute() {
-    let mut cluster = Cluster::start(Storage::Disk, &[New, Old], u64::MAX).await;
+    let mut cluster = DivergingCluster::start(Storage::Disk, &[New, Old], u64::MAX).await;
     cluster.nodes[0].propose("-ann").await.unwrap();
     sleep(Duration::from_secs(2)).await;
     let backup = cluster.backup_through(&[1]).await;
@@ -67,7 +68,7 @@ async fn restore_and_recovery_know_of_a_dispute() {
 
 #[simulated]
 async fn diverged_survivor_can_be_recovered() {
-    let mut cluster = Cluster::start(Storage::Disk, &[New, Old, Old], u64::MAX).await;
+    let mut cluster = DivergingCluster::start(Storage::Disk, &[New, Old, Old], u64::MAX).await;
     cluster.nodes[0].propose("-ann").await.unwrap();
     until_diverged(&cluster.nodes[0]).await;
     for node in &cluster.nodes {
@@ -89,7 +90,7 @@ async fn diverged_survivor_can_be_recovered() {
 /// A leader of an earlier release can make such a change.
 #[simulated]
 async fn only_voter_stays_diverged_until_a_recovery() {
-    let mut cluster = Cluster::start(Storage::Disk, &[New], u64::MAX).await;
+    let mut cluster = DivergingCluster::start(Storage::Disk, &[New], u64::MAX).await;
     cluster.nodes[0].shutdown().await;
     std::fs::write(cluster.state_file(0, "diverged"), "1000000 1\n").unwrap();
     cluster.restart(0, New).await;
@@ -106,7 +107,7 @@ async fn only_voter_stays_diverged_until_a_recovery() {
 #[simulated]
 async fn restore_and_recovery_raise_no_alarm() {
     for storage in [Storage::Disk, Storage::Memory] {
-        let cluster = Cluster::start(storage, &[New, New, New], u64::MAX).await;
+        let cluster = DivergingCluster::start(storage, &[New, New, New], u64::MAX).await;
         cluster.outlast_the_log(0).await;
         let backup = cluster.backup_through(&[0]).await;
         for node in &cluster.nodes {
@@ -151,7 +152,7 @@ async fn grow_without_alarm(first: &Config, storage: Storage) {
 #[simulated]
 async fn second_state_with_the_same_revision_gets_its_own_backup() {
     for storage in [Storage::Disk, Storage::Memory] {
-        let mut cluster = Cluster::start(storage, &[Old, New, New], u64::MAX).await;
+        let mut cluster = DivergingCluster::start(storage, &[Old, New, New], u64::MAX).await;
         for (command, backups) in [("!bob", 1), ("!eve", 2)] {
             // Only the first member applies the command, so the cluster's revision stays.
             lead(&cluster.nodes[0]).await;

@@ -10,12 +10,12 @@ use tokio::time::sleep;
 
 use super::fixture::Program::{self, New, Old};
 use super::fixture::{
-    Cluster, Storage, ann, assert_refused, has_event, has_event_with, is_diverged, try_start,
-    until_diverged,
+    DivergingCluster, Storage, ann, assert_refused, has_event, has_event_with, is_diverged,
+    try_start, until_diverged,
 };
 use crate::fixture::lead;
 
-impl Cluster {
+impl DivergingCluster {
     /// Starts three members. The third one has restarted, and has refused a snapshot from the first
     /// one. The second one is cut off.
     async fn with_refused_snapshot(storage: Storage, programs: [Program; 3]) -> Self {
@@ -68,7 +68,7 @@ impl Cluster {
 
 #[simulated]
 async fn members_keep_answering_until_a_majority_decides() {
-    let mut cluster = Cluster::start(Storage::Disk, &[New, Old, Old], u64::MAX).await;
+    let mut cluster = DivergingCluster::start(Storage::Disk, &[New, Old, Old], u64::MAX).await;
     cluster.nodes[2].shutdown().await;
     cluster.nodes[0].propose("-ann").await.unwrap();
     sleep(Duration::from_secs(3)).await;
@@ -84,7 +84,7 @@ async fn members_keep_answering_until_a_majority_decides() {
 
 #[simulated]
 async fn removal_does_not_decide_a_dispute() {
-    let cluster = Cluster::start(Storage::Disk, &[New, Old], u64::MAX).await;
+    let cluster = DivergingCluster::start(Storage::Disk, &[New, Old], u64::MAX).await;
     cluster.nodes[0].propose("-ann").await.unwrap();
     for id in [1, 2] {
         assert_refused(cluster.nodes[0].remove_member(id).await, "differs from another member");
@@ -97,7 +97,7 @@ async fn removal_does_not_decide_a_dispute() {
 async fn repair_of_either_member_ends_a_dispute() {
     let cases = [(&[New, Old][..], 0, "present"), (&[New, Old, Old], 1, "absent")];
     for (programs, wrong, expected) in cases {
-        let mut cluster = Cluster::start(Storage::Disk, programs, u64::MAX).await;
+        let mut cluster = DivergingCluster::start(Storage::Disk, programs, u64::MAX).await;
         if let Some(third) = cluster.nodes.get(2) {
             third.shutdown().await;
         }
@@ -119,7 +119,8 @@ async fn repair_of_either_member_ends_a_dispute() {
 /// The fifth voter is lost.
 #[simulated]
 async fn two_wrong_members_can_be_repaired_after_both_have_stopped() {
-    let mut cluster = Cluster::start(Storage::Disk, &[New, New, Old, Old, Old], u64::MAX).await;
+    let mut cluster =
+        DivergingCluster::start(Storage::Disk, &[New, New, Old, Old, Old], u64::MAX).await;
     cluster.nodes[4].shutdown().await;
     cluster.nodes[0].propose("-ann").await.unwrap();
     sleep(Duration::from_secs(5)).await;
@@ -135,7 +136,7 @@ async fn two_wrong_members_can_be_repaired_after_both_have_stopped() {
 #[simulated]
 async fn member_that_differs_gets_no_leadership() {
     for programs in [&[New, Old][..], &[New, Old, New]] {
-        let cluster = Cluster::start(Storage::Disk, programs, u64::MAX).await;
+        let cluster = DivergingCluster::start(Storage::Disk, programs, u64::MAX).await;
         cluster.nodes[0].propose("-ann").await.unwrap();
         assert_refused(cluster.nodes[0].transfer_leader(2).await, "so it cannot lead");
     }
@@ -143,7 +144,7 @@ async fn member_that_differs_gets_no_leadership() {
 
 #[simulated]
 async fn member_that_died_before_it_was_outvoted_can_be_removed() {
-    let cluster = Cluster::start(Storage::Disk, &[New, New, Old], u64::MAX).await;
+    let cluster = DivergingCluster::start(Storage::Disk, &[New, New, Old], u64::MAX).await;
     cluster.nodes[1].shutdown().await;
     cluster.nodes[0].propose("-ann").await.unwrap();
     eventually("the difference", async || has_event(&cluster.nodes[0], EventKind::Diverged)).await;
@@ -162,7 +163,7 @@ async fn member_that_died_before_it_was_outvoted_can_be_removed() {
 
 #[simulated]
 async fn diverged_voter_decides_no_dispute() {
-    let mut cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    let mut cluster = DivergingCluster::with_diverged_third(Storage::Disk).await;
     cluster.restart(0, Old).await;
     sleep(Duration::from_secs(10)).await;
     assert_eq!(ann(&cluster.nodes[0]).await, "present");
@@ -173,7 +174,7 @@ async fn diverged_voter_decides_no_dispute() {
 #[simulated]
 async fn member_that_differs_keeps_its_state_until_the_leader_is_outvoted() {
     for storage in [Storage::Disk, Storage::Memory] {
-        let cluster = Cluster::with_refused_snapshot(storage, [New, Old, Old]).await;
+        let cluster = DivergingCluster::with_refused_snapshot(storage, [New, Old, Old]).await;
         testing::heal(&cluster.nodes);
         until_diverged(&cluster.nodes[0]).await;
         for node in &cluster.nodes[1..] {
@@ -185,7 +186,7 @@ async fn member_that_differs_keeps_its_state_until_the_leader_is_outvoted() {
 /// After their restarts, the two can no longer compare themselves.
 #[simulated]
 async fn member_that_differs_keeps_its_state_across_restarts() {
-    let mut cluster = Cluster::with_refused_snapshot(Storage::Disk, [New, Old, Old]).await;
+    let mut cluster = DivergingCluster::with_refused_snapshot(Storage::Disk, [New, Old, Old]).await;
     sleep(Duration::from_secs(5)).await;
     cluster.nodes[1].shutdown().await;
     cluster.nodes[2].shutdown().await;
@@ -202,7 +203,8 @@ async fn member_that_differs_keeps_its_state_across_restarts() {
 /// After its restart, the second member cannot compare itself with the third one.
 #[simulated]
 async fn member_that_differs_saves_its_state_once_a_majority_confirms_the_leader() {
-    let mut cluster = Cluster::with_refused_snapshot(Storage::Memory, [New, New, Old]).await;
+    let mut cluster =
+        DivergingCluster::with_refused_snapshot(Storage::Memory, [New, New, Old]).await;
     cluster.restart(1, New).await;
     testing::heal(&cluster.nodes);
     assert_eq!(ann(&cluster.nodes[2]).await, "absent");
@@ -212,7 +214,7 @@ async fn member_that_differs_saves_its_state_once_a_majority_confirms_the_leader
 /// The leader has joined while the third member was down, so that member cannot call it.
 #[simulated]
 async fn member_that_differs_saves_its_state_before_it_copies_an_unknown_leader() {
-    let mut cluster = Cluster::with_refused_snapshot(Storage::Disk, [New, New, Old]).await;
+    let mut cluster = DivergingCluster::with_refused_snapshot(Storage::Disk, [New, New, Old]).await;
     eventually("the marker", async || cluster.state_file(2, "disputed").exists()).await;
     cluster.nodes[2].shutdown().await;
     // After their restarts, the others can no longer outvote the third member.
@@ -237,7 +239,7 @@ async fn member_that_differs_saves_its_state_before_it_copies_an_unknown_leader(
 /// Each attempt sends this state in full, because a state in memory has only one segment.
 #[simulated]
 async fn leader_pauses_after_a_refused_snapshot() {
-    let cluster = Cluster::with_refused_snapshot(Storage::Memory, [New, Old, Old]).await;
+    let cluster = DivergingCluster::with_refused_snapshot(Storage::Memory, [New, Old, Old]).await;
     let sent = async || cluster.nodes[0].metrics().await.transfers.sent.completed;
     let before = sent().await;
     sleep(Duration::from_secs(70)).await;
@@ -247,7 +249,7 @@ async fn leader_pauses_after_a_refused_snapshot() {
 
 #[simulated]
 async fn member_that_has_refused_a_snapshot_catches_up_after_its_repair() {
-    let mut cluster = Cluster::with_refused_snapshot(Storage::Disk, [New, Old, Old]).await;
+    let mut cluster = DivergingCluster::with_refused_snapshot(Storage::Disk, [New, Old, Old]).await;
     cluster.nodes[1].shutdown().await;
     std::fs::write(cluster.state_file(2, "repair"), "").unwrap();
     cluster.restart(2, New).await;
@@ -259,7 +261,7 @@ async fn member_that_has_refused_a_snapshot_catches_up_after_its_repair() {
 /// The third member has never learnt that it differs.
 #[simulated]
 async fn member_that_cannot_compare_saves_its_state_before_it_copies_a_disputed_one() {
-    let mut cluster = Cluster::with_third_behind_a_dispute(Old).await;
+    let mut cluster = DivergingCluster::with_third_behind_a_dispute(Old).await;
     cluster.restart(0, New).await;
     cluster.restart(2, Old).await;
     cluster.until_first_writes().await;
@@ -270,7 +272,7 @@ async fn member_that_cannot_compare_saves_its_state_before_it_copies_a_disputed_
 /// An earlier backup could take the disk space that the snapshot needs.
 #[simulated]
 async fn member_that_cannot_compare_saves_its_state_only_after_the_last_segment() {
-    let mut cluster = Cluster::with_third_behind_a_dispute(Old).await;
+    let mut cluster = DivergingCluster::with_third_behind_a_dispute(Old).await;
     cluster.configs[0].raft.snapshot_rate = 100;
     cluster.restart(0, New).await;
     cluster.restart(2, Old).await;
@@ -285,7 +287,7 @@ async fn member_that_cannot_compare_saves_its_state_only_after_the_last_segment(
 
 #[simulated]
 async fn member_that_cannot_compare_catches_up_although_its_backup_fails() {
-    let mut cluster = Cluster::with_third_behind_a_dispute(Old).await;
+    let mut cluster = DivergingCluster::with_third_behind_a_dispute(Old).await;
     cluster.nodes[0].shutdown().await;
     cluster.restart(2, Old).await;
     // The backup cannot create its temporary file.
@@ -301,7 +303,7 @@ async fn member_that_cannot_compare_catches_up_although_its_backup_fails() {
 /// The third member was behind before the difference arose.
 #[simulated]
 async fn two_good_voters_regain_their_quorum_in_a_dispute() {
-    let mut cluster = Cluster::with_third_behind_a_dispute(New).await;
+    let mut cluster = DivergingCluster::with_third_behind_a_dispute(New).await;
     assert!(cluster.state_file(0, "disputed").exists());
     cluster.restart(2, New).await;
     cluster.until_first_writes().await;
@@ -312,7 +314,7 @@ async fn two_good_voters_regain_their_quorum_in_a_dispute() {
 /// The majority has decided, although the third member has never learnt it.
 #[simulated]
 async fn member_that_died_with_a_difference_prevents_no_snapshot() {
-    let mut cluster = Cluster::start(Storage::Disk, &[New, New, Old], 0).await;
+    let mut cluster = DivergingCluster::start(Storage::Disk, &[New, New, Old], 0).await;
     testing::partition([&cluster.nodes[1]], [&cluster.nodes[2]]);
     cluster.nodes[0].propose("-ann").await.unwrap();
     sleep(Duration::from_secs(5)).await;

@@ -108,14 +108,14 @@ pub(super) async fn try_start(
     builder.start(&fixture::runtime()).await
 }
 
-pub(super) struct Cluster {
+pub(super) struct DivergingCluster {
     pub(super) nodes: Vec<OctopiiNode>,
     pub(super) configs: Vec<Config>,
     storage: Storage,
     _dirs: Configs,
 }
 
-impl Cluster {
+impl DivergingCluster {
     /// Starts members that hold `ann`. The first one leads.
     pub(super) async fn start(storage: Storage, programs: &[Program], keep_bytes: u64) -> Self {
         let dirs = testing::configs(programs.len());
