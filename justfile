@@ -1,7 +1,7 @@
 # Everyday commands; `just` lists them.
 
-# `just full` runs every other recipe as a suite, without arguments. Suites cover `ci`, `dist`, `dist-check` and `fuzz`.
-not_suites := "default full ci dist dist-check fuzz test-costs reference picture bench*"
+# `just full` runs every other recipe as a suite, without arguments. Suites cover what these check.
+not_suites := "default full release-check ci compat-previous stored-data git-install dist dist-check fuzz test-costs reference picture bench*"
 
 # Recipes select tests by name where they can. With `-p`, other features apply, and cargo compiles the crates again.
 
@@ -24,6 +24,10 @@ default:
 # Run the checks of continuous integration
 ci:
     bash .ci/run
+
+# Decide whether this commit is fit to release, as root. A check that the machine cannot run fails
+release-check *args:
+    @exec tests/full/run --no-skips --minutes 60 {{args}} ci stored-data compat-previous mutants packages git-install
 
 # Run every suite or the named ones, or continue an interrupted run. Takes hours, and most suites need root: `just full ssh soak`
 full *args:
@@ -80,6 +84,10 @@ packages: _root (_has "systemd-analyze") _test-packages
 source-installs: _root _test-packages
     DIST_OUT={{test_packages}} dist/check git git-locked library crates
 
+# Install the command from a git URL with the last commit, and use it, as root
+git-install: _root (_needs "ip" "iproute2")
+    dist/check git-locked
+
 _test-packages: (_needs "ip" "iproute2") (_has "dpkg-deb")
     rm -rf {{test_packages}}
     DIST_NATIVE_ONLY=1 DIST_OUT={{test_packages}} dist/build
@@ -87,6 +95,14 @@ _test-packages: (_needs "ip" "iproute2") (_has "dpkg-deb")
 # Check the API, flags, routes, upgrades and transfers against the releases: `just compat ed3d945 cluster`
 compat *releases_and_parts:
     tests/compat/run {{releases_and_parts}}
+
+# The same against the previous release only
+compat-previous:
+    tests/compat/run previous
+
+# Open the data that each release has written
+stored-data:
+    cargo test --test it fixture_
 
 # Send, resume, replace and delete on each file system that can be mounted, as root: `just file-systems xfs`
 file-systems *names: _root
