@@ -134,8 +134,7 @@ pub enum Error {
         /// Name of the topic.
         topic: String,
     },
-    /// A reset or a truncation has moved the cursor after it had returned these entries. Nothing
-    /// changed.
+    /// The cursor was reset after it had returned these entries. Nothing changed.
     #[error(
         "cursor {cursor:?} of topic {topic:?} was reset; discard your results for these entries, \
          and read the next batch"

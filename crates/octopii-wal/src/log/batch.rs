@@ -140,7 +140,7 @@ impl Batch {
                 RecordKind::Cursor => {
                     // Only `Batch::ack` adds cursor records, and it adds a reader for each.
                     let ack = acknowledging.next().expect("each cursor record has its reader");
-                    state.acknowledge(ack.reader.id(), operation);
+                    state.acknowledge(ack.reader.id(), operation, Some(ack.generation));
                 }
                 _ => {
                     state.enqueue(operation);

@@ -64,8 +64,7 @@ use crate::state::{LogState, Operation, TopicState};
 /// - **Purge**: the cursor skips purged entries and counts them in [`Self::skipped`]. If the
 ///   acknowledged position was among them, it moves to the first entry.
 /// - **Truncation**: positions beyond the new end move back to it. The cursor returns new entries
-///   with the same indexes. A batch from before cannot acknowledge those: it fails with
-///   [`Error::CursorReset`].
+///   with the same indexes. A batch from before acknowledges only the entries that have stayed.
 /// - **Full disk** ([`Error::StorageFull`]): the acknowledged position reverts with the failed
 ///   operations. The read position stays; [`Self::seek`] can move it back. Without `Synced`, the
 ///   cursor may have returned entries that then failed. It also returns their replacements.
@@ -237,7 +236,7 @@ impl Cursor {
         let request = SpaceRequest::of_topic(self.topic().id(), operation.len(), false);
         self.topic().handle().submit(&request, |state| {
             self.reader.check_acknowledge(state, upto, None)?;
-            state.acknowledge(self.reader.id, operation);
+            state.acknowledge(self.reader.id, operation, None);
             Ok(None)
         })
     }
@@ -283,9 +282,9 @@ impl Cursor {
     ///
     /// All open cursors with this name continue to read there. Until its next read, a cursor with
     /// unacknowledged entries gets [`Error::CursorReset`] for an acknowledgement, and its batch has
-    /// no effect. After that read, the same holds if the acknowledgement would cover replayed
-    /// entries, and its batch was filled earlier or its index is still ahead of the replay. If the
-    /// disk is full, the cursors return to the stored position.
+    /// no effect. After that read, the same holds for a batch that was filled earlier and would
+    /// cover replayed entries. An earlier index that is still ahead of the replay acknowledges
+    /// nothing. If the disk is full, the cursors return to the stored position.
     ///
     /// # Errors
     /// [`Error::IndexOutOfRange`] unless `to` is from [`Topic::first_index`] up to and including

@@ -42,14 +42,26 @@ pub(crate) struct ReadPosition {
     displaced_end: u64,
     /// Grows whenever the indexes that the reader has received lose their meaning.
     pub(crate) generation: u64,
-    /// The entries before this index are the same as in the previous generation.
-    unchanged_end: u64,
+    /// The generation that the latest reset has begun.
+    reset_generation: u64,
+    /// Truncations of entries that the reader had received, by rising generation and end.
+    truncations: Vec<Truncation>,
+}
+
+#[derive(Debug)]
+struct Truncation {
+    /// The generation that it has begun.
+    generation: u64,
+    /// The entries before this index have stayed.
+    end: u64,
 }
 
 impl ReadPosition {
-    fn begin_generation(&mut self, unchanged_end: u64) {
+    /// Makes all batches that are filled so far outdated.
+    fn disown_batches(&mut self) {
         self.generation += 1;
-        self.unchanged_end = unchanged_end;
+        self.reset_generation = self.generation;
+        self.truncations.clear();
     }
 
     /// Moves the reader for a reset.
@@ -58,26 +70,29 @@ impl ReadPosition {
             self.is_displaced = true;
             self.displaced_end = self.displaced_end.max(self.next);
         }
-        self.begin_generation(0);
+        self.disown_batches();
         self.move_to(index);
     }
 
-    /// Returns whether an acknowledgement from `generation` means other entries than those that it
-    /// would now add to the `acknowledged` ones.
-    fn is_outdated(&self, upto: u64, generation: u64, acknowledged: u64) -> bool {
-        let end = upto.min(self.next);
-        if end <= acknowledged {
-            return false;
+    /// Moves the reader back, if it has received entries from `end` on.
+    fn truncate(&mut self, end: u64) {
+        if self.next <= end {
+            return;
         }
+        self.next = end;
+        self.generation += 1;
+        self.truncations.retain(|earlier| earlier.end < end);
+        self.truncations.push(Truncation { generation: self.generation, end });
+    }
+
+    /// Returns the end of the entries that an acknowledgement from `generation` covers.
+    fn covered_end(&self, upto: u64, generation: u64) -> u64 {
         // The reader has not come this far again, so the caller has the index from before a reset.
-        if upto > self.next && upto <= self.displaced_end {
-            return true;
+        if self.next < upto && upto <= self.displaced_end {
+            return 0;
         }
-        match self.generation - generation {
-            0 => false,
-            1 => end > self.unchanged_end,
-            _ => true,
-        }
+        let truncation = self.truncations.iter().find(|later| later.generation > generation);
+        upto.min(truncation.map_or(self.next, |truncation| truncation.end.min(self.next)))
     }
 
     fn move_to(&mut self, index: u64) {
@@ -132,7 +147,8 @@ impl TopicState {
             is_displaced: false,
             displaced_end: 0,
             generation: 0,
-            unchanged_end: 0,
+            reset_generation: 0,
+            truncations: Vec::new(),
         };
         self.next_reader += 1;
         self.readers.insert(self.next_reader, reader);
@@ -154,7 +170,7 @@ impl TopicState {
         {
             reader.is_displaced = false;
             // A batch that was filled since the reset means the earlier entries too.
-            reader.begin_generation(0);
+            reader.disown_batches();
         }
     }
 
@@ -196,8 +212,9 @@ impl TopicState {
             return Err(Error::CursorRemoved { topic: self.name.to_string(), cursor: cursor() });
         }
         let acknowledged = self.cursor(&reader.name).unwrap_or(self.first);
-        let generation = generation.unwrap_or(reader.generation);
-        if (reader.is_displaced && upto > 0) || reader.is_outdated(upto, generation, acknowledged) {
+        let is_outdated = generation.is_some_and(|filled| filled < reader.reset_generation);
+        let covers_replay = is_outdated && upto.min(reader.next) > acknowledged;
+        if (reader.is_displaced && upto > 0) || covers_replay {
             return Err(Error::CursorReset { topic: self.name.to_string(), cursor: cursor() });
         }
         if reader.has_rival && reader.unacknowledged < upto.min(reader.next).min(acknowledged) {
@@ -240,10 +257,7 @@ impl TopicState {
             RecordKind::Truncate => {
                 self.removal_count += 1;
                 for reader in self.readers.values_mut() {
-                    if reader.next > self.next {
-                        reader.begin_generation(self.next);
-                        reader.next = self.next;
-                    }
+                    reader.truncate(self.next);
                     reader.unacknowledged = reader.unacknowledged.min(self.next);
                 }
             }
@@ -277,9 +291,7 @@ impl TopicState {
         for reader in self.readers.values_mut() {
             reader.removed &= !self.cursors.contains_key(&reader.name);
             let next = reader.next_written.min(end);
-            if next < reader.next {
-                reader.begin_generation(next);
-            }
+            reader.truncate(next);
             reader.next = next;
             reader.next_written = next;
             let acknowledged = self.cursors.get(&reader.name).copied();
@@ -300,16 +312,26 @@ impl WrittenTopic {
 
 impl LogState {
     /// Queues an acknowledgement of the entries before `operation.index`. The index is limited to
-    /// entries that the reader has received. A cursor never moves back.
-    pub(crate) fn acknowledge(&mut self, reader: u64, mut operation: Operation) {
+    /// entries that the reader has received, for a batch by its `generation`. A cursor never moves
+    /// back.
+    pub(crate) fn acknowledge(
+        &mut self,
+        reader: u64,
+        mut operation: Operation,
+        generation: Option<u64>,
+    ) {
         let topic = self.topic_mut(operation.topic);
         let at = topic.cursor(&operation.payload).unwrap_or(topic.first());
-        let upto = operation.index.min(topic.reader(reader).next);
+        let position = topic.reader(reader);
+        let upto = position.covered_end(operation.index, generation.unwrap_or(position.generation));
         for (id, open) in
             topic.readers.iter_mut().filter(|(_, open)| open.name == operation.payload)
         {
             if *id == reader {
                 open.unacknowledged = open.unacknowledged.max(upto);
+                // Of those behind the cursor, the latest limits an old batch as well as the others.
+                let passed = open.truncations.partition_point(|it| it.end <= upto);
+                open.truncations.drain(..passed.saturating_sub(1));
             } else {
                 open.has_rival |= upto > at;
             }

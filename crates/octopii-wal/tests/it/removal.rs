@@ -253,7 +253,7 @@ fn nothing_from_before_a_reset_acknowledges_the_replay() {
     topic.cursor("c").unwrap().reset(0).unwrap().wait().unwrap();
     let unaware = batch_with(&consumer, 10);
     assert_eq!(consumer.next_batch(1).unwrap()[0].0, 0);
-    assert!(is_refused(consumer.ack(10)));
+    consumer.ack(10).unwrap().wait().unwrap();
 
     consumer.next_batch(usize::MAX).unwrap();
     for batch in before.into_iter().chain([unaware]) {
@@ -271,16 +271,22 @@ fn batch_from_before_a_truncation_acknowledges_no_replacement() {
     let topic = fill(&log, "t", 10);
     let mut consumer = topic.cursor("c").unwrap();
     consumer.next_batch(usize::MAX).unwrap();
-    let (mut half, mut all) = (log.batch(), log.batch());
-    half.ack(&consumer, 5);
-    all.ack(&consumer, 10);
+    let effects = log.topic("effects").unwrap();
+    let mut batch = log.batch();
+    batch.append(&effects, "effect").ack(&consumer, 10);
 
-    topic.truncate(5).unwrap().wait().unwrap();
-    topic.append("replacement").unwrap().wait().unwrap();
-    assert_eq!(consumer.next_batch(usize::MAX).unwrap().len(), 1);
-    assert!(matches!(log.commit(all), Err(Error::CursorReset { .. })));
-    log.commit(half).unwrap().wait().unwrap();
-    assert_eq!(consumer.acknowledged(), 5);
+    for (end, replacements) in [(8, 1), (5, 3), (7, 1)] {
+        topic.truncate(end).unwrap().wait().unwrap();
+        for _ in 0..replacements {
+            topic.append("replacement").unwrap().wait().unwrap();
+        }
+        assert_eq!(consumer.next_batch(usize::MAX).unwrap().len(), replacements);
+    }
+    log.commit(batch).unwrap().wait().unwrap();
+    assert_eq!((consumer.acknowledged(), effects.next_index()), (5, 1));
+
+    consumer.ack(u64::MAX).unwrap().wait().unwrap();
+    assert_eq!(consumer.acknowledged(), 8);
 }
 
 #[test]
