@@ -141,9 +141,14 @@ impl Transfer {
     /// the file before. The sender waits for it at every [level](crate::AckLevel).
     ///
     /// The sender gets a refusal as [`TransferError::PeerFailed`]. [`Refusal::rejected`] is final,
-    /// and [`FailureCode::Busy`] is [retryable](TransferError::is_retryable). A panic fails the
-    /// transfer too. A refused file stays, unless the handler removes it. After a lost connection
-    /// or a crash, the handler can get a chunk again.
+    /// and [`FailureCode::Busy`] is [retryable](TransferError::is_retryable). A resumed
+    /// transfer reports it as [`FailureCode::Stalled`]. A panic fails the transfer too. After a lost
+    /// connection or a crash, the handler can get a chunk again.
+    ///
+    /// A file has its final name before the handler runs, and a refusal does not undo that. Do not
+    /// remove it either: an earlier transfer of the same content can have been acknowledged. To
+    /// keep a file out, refuse its offer in the policy. A pipe has taken all content before the
+    /// handler runs, so that chunk has no bytes.
     ///
     /// Handlers run on the executor of the service, and must not block it. A chunk counts towards
     /// [`max_incoming`](TransferOptions::max_incoming) and

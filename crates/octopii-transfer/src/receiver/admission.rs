@@ -8,7 +8,7 @@ use octopii_transport::{Backoff, Connection, Right};
 use tokio::time::{sleep, timeout};
 
 use crate::protocol::{Acceptance, OfferBody};
-use crate::receiver::delivery::ChunkHandler;
+use crate::receiver::delivery::{ChunkHandler, for_resumed_chunk};
 use crate::receiver::openings::OpeningPermit;
 use crate::receiver::partial::journal::{JournalHeader, SMALLEST_BLOCK};
 use crate::receiver::partial::name::PartialName;
@@ -228,6 +228,13 @@ async fn try_accept(
     };
 
     let PreparedDestination { content, acceptance, relay_offer, required_digest } = prepared;
+    let is_new = matches!(content, PreparedContent::New(_));
+    if !is_new {
+        claim = None;
+    }
+    let is_resumed = is_new && acceptance.have.bytes > 0;
+    let handler = if is_resumed { handler.map(for_resumed_chunk) } else { handler };
+
     let expects_name = body.extension.is_some();
     let tracked = Arc::new(track(&shared, &offer));
     tracked.advance(acceptance.have.bytes, acceptance.have.bytes);

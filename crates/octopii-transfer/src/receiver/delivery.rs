@@ -4,8 +4,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
 use tokio::time::timeout;
 
 use crate::protocol::transfer_activity::work_limit;
@@ -17,6 +17,16 @@ use crate::{FailureCode, Offer, ReceivePolicy, ReceivedChunk, Refusal, TransferE
 /// The handler of [`Transfer::receive_with`](crate::Transfer::receive_with).
 pub(crate) type ChunkHandler =
     Arc<dyn Fn(ReceivedChunk) -> BoxFuture<'static, Result<(), Refusal>> + Send + Sync>;
+
+/// Lets a handler refuse with another retryable code than `Busy`. After a resume, senders of all
+/// versions take that one for a damaged partial file, and send the whole chunk again.
+pub(crate) fn for_resumed_chunk(handler: ChunkHandler) -> ChunkHandler {
+    let recode = |refusal: Refusal| match refusal.code {
+        FailureCode::Busy => Refusal::new(FailureCode::Stalled, refusal.message),
+        _ => refusal,
+    };
+    Arc::new(move |chunk| handler(chunk).map_err(recode).boxed())
+}
 
 /// Runs `finish`, awaits the handler, and runs `conclude` if that accepts the chunk. Both functions
 /// can block.

@@ -35,8 +35,9 @@ use crate::receiver::write::finished_chunk::FinishedChunk;
 use crate::tracker::count_refusal;
 use crate::{Digest, FailureCode, Location, Refusal, TransferError, TransferId, encode_name};
 
-/// Interval of progress messages before an offer is accepted.
-const DECISION_PERIOD: Duration = Duration::from_secs(1);
+/// Interval of progress messages before an offer is accepted. Their acknowledgements show another
+/// transfer of the same content that this sender is alive.
+const DECISION_PERIOD: Duration = Duration::from_millis(200);
 
 /// Maximum time for which other receivers can fetch a finished chunk.
 const RETAIN: Duration = Duration::from_secs(600);
@@ -255,7 +256,7 @@ impl AcceptedChunk {
 impl StoredStage {
     /// Finishes the chunk, passes it to the application and records it.
     async fn publish(self, shared: &Arc<ReceiverState>) -> PublishedStage {
-        let Self { session, reply_task, last, result } = self;
+        let Self { mut session, reply_task, last, result } = self;
         let service = Arc::clone(shared);
         let offer = Arc::clone(&session.offer);
         let policy = Arc::clone(&session.policy);
@@ -290,7 +291,12 @@ impl StoredStage {
         let result = match result {
             Ok(content) => {
                 let service = Arc::clone(shared);
-                let finish = move || content.finish(&service);
+                // Another transfer of this content must not wait for the handler.
+                let claim = session.claim.take();
+                let finish = move || {
+                    let _claim = claim;
+                    content.finish(&service)
+                };
                 deliver(shared, &session.offer, session.handler.as_ref(), finish, conclude).await
             }
             Err(error) => Err(error),

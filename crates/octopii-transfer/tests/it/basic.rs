@@ -259,6 +259,6 @@ async fn transfers_work_on_one_thread() {
     let results =
         a.transfer.send_to_all(&source, vec![b.addr(), b.addr()], SendOptions::new("file")).await;
     assert!(results.iter().all(|r| r.success), "{results:?}");
-    assert_eq!(names(&b.inbox()), ["f", "f (1)"]);
-    assert!(read(&b.inbox().join("f (1)")) == data);
+    assert_eq!(names(&b.inbox()), ["f"]);
+    assert!(read(&b.inbox().join("f")) == data);
 }

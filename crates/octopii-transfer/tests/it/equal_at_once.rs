@@ -96,3 +96,24 @@ async fn resumable_uploads_do_not_stop_each_other() {
     }
     assert_eq!(names(&receiver.inbox()), ["chunk"]);
 }
+
+#[simulated]
+async fn an_upload_does_not_wait_for_the_handler_of_an_equal_one() {
+    let chunk = Bytes::from(content(2 * CHECKPOINT));
+    let (sender, receiver) = (Node::new(1), Node::new(2));
+    receiver.transfer.receive_with(INBOX, InboxPolicy::new(receiver.inbox()), |_| async {
+        sleep(Duration::from_secs(20)).await;
+        Ok(())
+    });
+    let mut plan = overlapping(chunk.len());
+    plan.set_digest(Some(sha256(&chunk)));
+
+    let upload = async |n: u32| {
+        sleep(n * Duration::from_secs(4)).await;
+        send(&sender, chunk.clone().into(), &receiver, plan.clone()).await
+    };
+    for result in join_all((0..3).map(upload)).await {
+        result.unwrap();
+    }
+    assert_eq!(names(&receiver.inbox()), ["chunk"]);
+}

@@ -216,13 +216,15 @@ async fn existing_file_that_changes_is_not_acknowledged() {
     let (a, b) = nodes(Existing::KeepBoth, b"");
     let path = b.inbox().join("f");
     let digest = Digest::of(b"same");
-    let changes: [(&str, &dyn Fn()); 4] = [
+    let replace = |content: &str| {
+        fs::write(b.inbox().join("other"), content).unwrap();
+        fs::rename(b.inbox().join("other"), &path).unwrap();
+    };
+    let changes: [(&str, &dyn Fn()); 5] = [
         ("unchanged", &|| {}),
         ("written", &|| fs::write(&path, b"else").unwrap()),
-        ("replaced", &|| {
-            fs::write(b.inbox().join("other"), b"same").unwrap();
-            fs::rename(b.inbox().join("other"), &path).unwrap();
-        }),
+        ("replaced", &|| replace("else")),
+        ("replaced with equal content", &|| replace("same")),
         ("removed", &|| fs::remove_file(&path).unwrap()),
     ];
     for (id, (what, change)) in (0..).zip(changes) {
@@ -235,7 +237,7 @@ async fn existing_file_that_changes_is_not_acknowledged() {
         change();
         raw.write(&done(4, digest)).await;
         match what {
-            "unchanged" => {
+            "unchanged" | "replaced with equal content" => {
                 assert_eq!(raw.read().await, (ACK, [&ack_body(4, digest)[..], b"f"].concat()));
             }
             _ => raw.expect_failure(FAIL, 6).await,

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, Existing, InboxPolicy, Offer, Receipt, ReceivePolicy,
-    ReceivedChunk, Refusal, SendOptions, Transfer, TransferError, TransferId, TransferOptions,
-    TransferStatus,
+    AckLevel, ChunkSource, Destination, Existing, FailureCode, InboxPolicy, Offer, Receipt,
+    ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Transfer, TransferError, TransferId,
+    TransferOptions, TransferStatus,
 };
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
@@ -245,7 +245,7 @@ async fn a_lost_connection_is_made_again_and_the_transfer_goes_on() {
 
 /// The new transfer begins before the receiver has detected the end of the old one.
 #[simulated]
-async fn the_latest_sender_of_a_content_takes_over() {
+async fn a_new_sender_takes_over_from_a_silent_one() {
     let scene = scene();
     let (first, second) = (scene.sender(1), scene.sender(3));
     let (started, moving) = tokio::sync::oneshot::channel();
@@ -263,12 +263,31 @@ async fn the_latest_sender_of_a_content_takes_over() {
     let sending = first.transfer.send(scene.b.addr(), &source, options);
     let taking_over = async {
         moving.await.unwrap();
-        scene.send(&second).await
+        first.endpoint.block(scene.b.addr());
+        let receipt = scene.send(&second).await;
+        first.endpoint.unblock_all();
+        receipt
     };
     let (given_up, receipt) = tokio::join!(sending, taking_over);
     assert!(matches!(given_up, Err(TransferError::PeerFailed { .. })), "{given_up:?}");
     assert!(receipt.resumed >= 4 << 20, "{}", receipt.resumed);
     scene.arrived_whole(&receipt);
+}
+
+#[simulated]
+async fn a_busy_handler_is_not_taken_for_a_damaged_partial_file() {
+    let scene = scene();
+    scene.interrupt().await;
+    let refusal = Refusal::new(FailureCode::Busy, "the database is down");
+    let inbox = InboxPolicy::new(scene.b.inbox());
+    scene.b.transfer.receive_with("file", inbox, move |_| std::future::ready(Err(refusal.clone())));
+
+    let source = ChunkSource::File(scene.path.clone());
+    let sender = scene.sender(3);
+    let sending = sender.transfer.send(scene.b.addr(), &source, SendOptions::new("file"));
+    let error = sending.await.unwrap_err();
+    assert!(error.is_retryable() && error.to_string().contains("database is down"), "{error}");
+    assert_eq!(names(&scene.b.inbox()), ["source"]);
 }
 
 #[simulated]

@@ -32,7 +32,7 @@ pub(crate) struct ResumeClaims {
 #[derive(Debug, Clone)]
 struct ClaimHolder {
     id: TransferId,
-    /// The connection to its sender, or `None` if it expects no more content.
+    /// The connection to its sender, or `None` after an interruption.
     sender: Option<Connection>,
     /// Signals that another transfer claims the key. Closed when the holder has released it.
     is_wanted: watch::Sender<bool>,
@@ -95,8 +95,8 @@ impl ResumeClaim {
         }
     }
 
-    /// Records that the transfer expects no more content, so that the next one waits for its end.
-    pub(crate) fn end_receiving(&self) {
+    /// Records that the transfer has lost its sender, so that the next one waits for its end.
+    pub(crate) fn record_interruption(&self) {
         if let Some(holder) = self.claims.held.lock().get_mut(&self.key) {
             holder.sender = None;
         }

@@ -188,8 +188,8 @@ impl BlockReceiver<'_> {
             () = superseded(self.session.claim.as_ref()) => Err(TransferError::Superseded),
             error = self.activity.sender_inactive(idle, resumed) => Err(error),
         };
-        if let Some(claim) = &self.session.claim {
-            claim.end_receiving();
+        if let (Err(_), Some(claim)) = (&read, &self.session.claim) {
+            claim.record_interruption();
         }
 
         // No more blocks arrive. Storing ends after the blocks in the queue. If the content is

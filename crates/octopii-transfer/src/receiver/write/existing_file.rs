@@ -44,8 +44,6 @@ pub(crate) struct ExistingFile {
 
 /// Number of the oldest and of the newest numbered files that are compared with an offer.
 const COMPARED: u64 = 16;
-/// How often a file is hashed again because other uploads of the same content have replaced it.
-const MAX_REPLACEMENTS: usize = 64;
 
 /// Existing files with a failed sync, by device and inode.
 ///
@@ -197,7 +195,7 @@ impl ExistingFile {
         if self.digest != expected {
             return Err(TransferError::Protocol("the sender has confirmed another digest"));
         }
-        let is_same = self.follow_replacements();
+        let is_same = self.follow_replacement();
         let is_same = is_same.map_err(|e| TransferError::store("checking", &self.path, e))?;
         if !is_same || failed_syncs.contains(&self.version) {
             let message = "the receiver's copy changed during the comparison; send the file again";
@@ -224,21 +222,24 @@ impl ExistingFile {
     }
 
     /// Opens the file that has the name now, and returns whether it has the hashed content.
-    fn follow_replacements(&mut self) -> io::Result<bool> {
-        for _ in 0..MAX_REPLACEMENTS {
-            let Some(file) = self.open_by_name()? else { return Ok(false) };
-            let version = file.version()?;
-            if version == self.version {
-                return Ok(self.can_get_metadata());
-            }
-
-            self.file = file;
-            self.version = version;
-            if version.len != self.size || self.current_digest()? != self.digest {
-                return Ok(false);
-            }
+    ///
+    /// Another upload of the same content can have replaced the file. If yet another one does so
+    /// during the second pass, it counts as later than this transfer.
+    fn follow_replacement(&mut self) -> io::Result<bool> {
+        let Some(file) = self.open_by_name()? else { return Ok(false) };
+        let before = file.version()?;
+        if before == self.version {
+            return Ok(true);
         }
-        Ok(false)
+
+        self.file = file;
+        self.version = before;
+        if before.len != self.size || self.current_digest()? != self.digest {
+            return Ok(false);
+        }
+        let after = self.file.version()?;
+        let is_unwritten = after.len == before.len && after.modified_ns == before.modified_ns;
+        Ok(is_unwritten && self.can_get_metadata())
     }
 
     fn current_digest(&self) -> io::Result<Digest> {
