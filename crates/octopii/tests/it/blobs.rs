@@ -64,8 +64,8 @@ async fn a_small_share_finds_each_new_file_at_once() {
 
 /// The file under another name shows whether a miss has looked at the chunks.
 #[simulated]
-async fn a_large_share_is_searched_once_a_minute_and_finds_new_chunks_at_once() {
-    for (dir, levels) in [("", 0), ("chunks", 0), ("", 1), ("a/chunks", 2)] {
+async fn a_large_share_reuses_a_search_and_finds_new_chunks_at_once() {
+    for (dir, levels) in [("", 0), ("chunks", 0), ("", 1), ("a/chunks", 2), ("deep", 3)] {
         let cache = Cache::start().await;
         for number in 0..1100 {
             cache.store(dir, levels, &number.to_string());
@@ -74,7 +74,10 @@ async fn a_large_share_is_searched_once_a_minute_and_finds_new_chunks_at_once() 
 
         assert!(cache.has(cache.store(dir, levels, "new")).await, "{dir:?} {levels}");
         if !dir.is_empty() {
-            assert!(cache.has(cache.store("tomorrow", levels, "newer")).await, "{dir:?} {levels}");
+            assert!(
+                cache.has(cache.store("tomorrow", levels.min(2), "newer")).await,
+                "{dir:?} {levels}"
+            );
         }
         let other = cache.store_as(Path::new(dir).join("notes.txt"), "other");
         assert!(!cache.has(other).await, "{dir:?} {levels}");
@@ -96,6 +99,12 @@ async fn a_holder_stops_offering_a_damaged_chunk() {
     file.set_modified(modified).unwrap();
     assert!(!cache.has(digest).await);
     assert!(cache.has(digest).await, "the spare copy is intact");
+
+    fs::remove_file(cache.share.join("spare")).unwrap();
+    assert!(!cache.has(digest).await);
+    file.write_all_at(b"c", 0).unwrap();
+    file.set_modified(modified).unwrap();
+    assert!(cache.has(digest).await, "the file is repaired");
 }
 
 #[simulated]

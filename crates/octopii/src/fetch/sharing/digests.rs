@@ -4,7 +4,7 @@
 //! Only for other files does a search look at everything, and in a large share only now and then.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use octopii_vfs::{Attributes, EntryKind, Timestamp, Vfs};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::recent_searches::{RecentSearches, ShareLayout};
+use super::recent_searches::{FanOut, RecentSearches, ShareLayout};
 use super::shares::{OpenedShare, Share};
 
 /// Maximum number of entries that a search considers in a share. Beyond them, it finds a file only
@@ -25,8 +25,8 @@ const MAX_KNOWN: usize = 2 * MAX_SEARCHED;
 const MAX_REVISITED: usize = 100;
 /// A directory with this number of entries is listed only by a search of the whole share.
 const CROWDED: usize = 128;
-/// A directory with this number of names like `ab` spreads its chunks over those subdirectories.
-const FAN_OUT: usize = 128;
+/// A directory with this number of names like `ab` or `abc` spreads its chunks over those subdirectories.
+const FAN_OUT: usize = 64;
 
 /// Digests of shared files. Each file is hashed when a search first meets it, and again after a
 /// change. The lock is never held during an access to the disk.
@@ -50,6 +50,9 @@ struct IndexedFile {
     digest: Digest,
     /// The [`clock`](DigestIndex::clock) when a search has last met the file.
     met_at: u64,
+    /// Whether a transfer could not read this digest. Neither damage on the disk nor a repair with
+    /// `cp -p` changes the version, so each request for the digest hashes the file again.
+    is_doubted: bool,
 }
 
 /// Size, modification time and inode. A file with other values is hashed again.
@@ -149,12 +152,10 @@ impl ShareDigestCache {
         found
     }
 
-    /// Discards the digest of a file, so that it is hashed before it is offered again. Damage on
-    /// the disk changes no modification time.
-    pub(super) fn forget(&self, full_path: &Path) {
-        let mut known = self.known.lock();
-        if let Some((path, file)) = known.files.remove_entry(full_path) {
-            known.by_digest.remove(&(file.digest, path));
+    /// Lets a file be hashed before it is offered again.
+    pub(super) fn doubt(&self, full_path: &Path) {
+        if let Some(file) = self.known.lock().files.get_mut(full_path) {
+            file.is_doubted = true;
         }
     }
 }
@@ -192,6 +193,11 @@ impl DigestSearch<'_> {
 
     /// Tries the names in the directories of a recent search, and then looks at a few entries.
     fn revisit(&self, root: &SearchRoot, layout: &ShareLayout) -> Option<PathBuf> {
+        let hex = self.wanted.to_string();
+        let mut spread = layout.fan_outs.iter().filter_map(|fan_out| fan_out.path_of(&hex));
+        if let Some(chunk) = spread.find(|path| self.is_wanted(root, path)) {
+            return Some(chunk);
+        }
         let mut dirs = layout.chunk_dirs.iter().take_while(|_| (self.is_needed)());
         if let Some(chunk) = dirs.find_map(|dir| self.named(root, dir)) {
             return Some(chunk);
@@ -207,16 +213,15 @@ impl DigestSearch<'_> {
     /// listed for a chunk that it has.
     fn walk(&self, root: &SearchRoot, limit: usize, skipped: &BTreeSet<PathBuf>) -> WalkEnd {
         let mut layout = ShareLayout::default();
-        // Each with whether it is a part of a fan-out.
-        let mut directories = VecDeque::from([(PathBuf::new(), false)]);
-        while let Some((at, is_in_fan_out)) = directories.pop_front() {
+        // Each with the fan-out that leads to it.
+        let mut directories = VecDeque::from([(PathBuf::new(), None)]);
+        while let Some((at, fan_out)) = directories.pop_front() {
             if skipped.contains(&at) {
                 continue;
             }
             // Unreadable entries cannot be sent either.
             let names = root.dir.names(&at).unwrap_or_default();
-            let prefixes = names.iter().filter(|name| is_digest_prefix(name)).count();
-            let fans_out = is_in_fan_out || prefixes >= FAN_OUT;
+            let fan_out = fan_out.or_else(|| fan_out_of(&at, &names));
             if names.len() >= CROWDED {
                 layout.crowded_dirs.insert(at.clone());
             }
@@ -241,11 +246,14 @@ impl DigestSearch<'_> {
                 if let Some(chunk) = self.named(root, &path) {
                     return WalkEnd::Found(chunk);
                 }
-                let is_in_fan_out = fans_out && is_digest_prefix(&name);
-                if !is_in_fan_out {
+                let mut deeper = fan_out.clone().filter(|_| is_hexadecimal(&name));
+                if let Some(deeper) = &mut deeper {
+                    deeper.levels.push(name.len());
+                    layout.fan_outs.insert(deeper.clone());
+                } else {
                     layout.chunk_dirs.push(path.clone());
                 }
-                directories.push_back((path, is_in_fan_out));
+                directories.push_back((path, deeper));
             }
         }
         // A cancellation also ends the hashing of the last file.
@@ -264,19 +272,32 @@ impl DigestSearch<'_> {
         }
 
         let full = root.path.join(path);
-        if let Some(digest) = self.known.lock().recall(&full, version(found)) {
-            return Some(digest);
+        let known = self.known.lock().recall(&full, version(found));
+        if let Some(file) = known
+            && !(file.is_doubted && file.digest == self.wanted)
+        {
+            return Some(file.digest);
         }
+
         let digest = root.dir.digest(path, found.len, self.is_needed).ok()?;
+        if known.is_some_and(|doubted| doubted.digest != digest) {
+            return None;
+        }
         self.known.lock().insert(full.into(), version(found), digest);
         Some(digest)
     }
 }
 
-/// Returns whether a name consists of two digits of a digest.
-fn is_digest_prefix(name: &OsStr) -> bool {
-    let is_digit = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-    name.len() == 2 && name.as_encoded_bytes().iter().all(is_digit)
+/// Returns a fan-out without levels, if many of the `names` in `dir` look like parts of digests.
+fn fan_out_of(dir: &Path, names: &[OsString]) -> Option<FanOut> {
+    // Decimal names are more likely to be numbers of customers, or dates.
+    let has_letter = |name: &&OsString| name.as_encoded_bytes().iter().any(u8::is_ascii_alphabetic);
+    let parts = names.iter().filter(|name| is_hexadecimal(name)).filter(has_letter);
+    (parts.count() >= FAN_OUT).then(|| FanOut { dir: dir.to_owned(), levels: Vec::new() })
+}
+
+fn is_hexadecimal(name: &OsStr) -> bool {
+    name.as_encoded_bytes().iter().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 impl DigestIndex {
@@ -286,12 +307,12 @@ impl DigestIndex {
         equal.map(|(_, path)| Arc::clone(path)).collect()
     }
 
-    /// Returns the digest of a file, unless it has changed.
-    fn recall(&mut self, path: &Path, version: FileStamp) -> Option<Digest> {
+    /// Returns what is known of a file, unless it has changed.
+    fn recall(&mut self, path: &Path, version: FileStamp) -> Option<IndexedFile> {
         let file = self.files.get_mut(path).filter(|file| file.version == version)?;
         self.clock += 1;
         file.met_at = self.clock;
-        Some(file.digest)
+        Some(*file)
     }
 
     fn insert(&mut self, path: Arc<Path>, version: FileStamp, digest: Digest) {
@@ -304,7 +325,7 @@ impl DigestIndex {
         }
 
         self.clock += 1;
-        let file = IndexedFile { version, digest, met_at: self.clock };
+        let file = IndexedFile { version, digest, met_at: self.clock, is_doubted: false };
         if let Some(outdated) = self.files.insert(Arc::clone(&path), file) {
             self.by_digest.remove(&(outdated.digest, Arc::clone(&path)));
         }

@@ -13,18 +13,43 @@ use tokio::time::Instant;
 /// Time from the start of a search, for which later ones rely on it.
 const MAX_AGE: Duration = Duration::from_secs(60);
 
+/// From this age on, one request repeats the search, while the others still rely on it.
+const REPEAT_AGE: Duration = Duration::from_secs(45);
+
 /// A share with at most this number of entries is searched each time.
 const SMALL_SHARE: usize = 1000;
 
 /// The directories of a share, as a search has met them.
 #[derive(Debug, Default)]
 pub(super) struct ShareLayout {
-    /// The directories that can have chunks under their digests, without the `ab` and `ab/cd` in
-    /// them.
+    /// The directories that can have chunks under their digests, apart from those of fan-outs.
     pub(super) chunk_dirs: Vec<PathBuf>,
+    pub(super) fan_outs: BTreeSet<FanOut>,
     /// The directories that are too expensive to list for each request.
     pub(super) crowded_dirs: BTreeSet<PathBuf>,
     pub(super) entries: usize,
+}
+
+/// A directory that spreads its chunks by the first digits of their digests, as in `ab/cd/abcd…`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FanOut {
+    pub(super) dir: PathBuf,
+    /// Number of digits in the name of each level.
+    pub(super) levels: Vec<usize>,
+}
+
+impl FanOut {
+    /// Returns the path of the chunk with this digest, unless the levels need more digits.
+    pub(super) fn path_of(&self, hex: &str) -> Option<PathBuf> {
+        let mut path = self.dir.clone();
+        let mut rest = hex;
+        for digits in &self.levels {
+            let (name, behind) = rest.split_at_checked(*digits)?;
+            path.push(name);
+            rest = behind;
+        }
+        Some(path.join(hex))
+    }
 }
 
 /// The latest complete searches, by the path of the share.
@@ -39,12 +64,13 @@ struct RecentSearch {
 }
 
 impl RecentSearches {
-    /// Returns the layout from a search that is recent, or that another request is repeating. After
-    /// `None`, the caller must search the whole share, and call [`end`](Self::end).
+    /// Returns the layout from a recent search. After `None`, the caller must search the whole
+    /// share, and call [`end`](Self::end).
     pub(super) fn reuse(&self, share: &Path, now: Instant) -> Option<Arc<ShareLayout>> {
         let mut searches = self.0.lock();
         let search = searches.get_mut(share)?;
-        if now < search.begun + MAX_AGE || search.is_being_repeated {
+        let usable_for = if search.is_being_repeated { MAX_AGE } else { REPEAT_AGE };
+        if now < search.begun + usable_for {
             return Some(Arc::clone(&search.layout));
         }
         search.is_being_repeated = true;
@@ -67,5 +93,23 @@ impl RecentSearches {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_search_is_not_reused_while_it_is_repeated() {
+        let searches = RecentSearches::default();
+        let share = Path::new("share");
+        let begun = Instant::now();
+        let layout = ShareLayout { entries: SMALL_SHARE + 1, ..ShareLayout::default() };
+        searches.end(share, begun, Some(layout));
+
+        let reuses = [44, 45, 59, 60]
+            .map(|age| searches.reuse(share, begun + Duration::from_secs(age)).is_some());
+        assert_eq!(reuses, [true, false, true, false]);
     }
 }

@@ -308,13 +308,13 @@ impl ShareServer {
                     path = %path.display(),
                     "a shared file no longer has the SHA-256 {digest}: restore it from another copy"
                 );
-                server.digests.forget(&path);
+                server.digests.doubt(&path);
             }
         }));
 
         let sent = self.execute(opened, caller, plan).await;
         if matches!(sent, Err(TransferError::Source(_))) {
-            self.digests.forget(&full_path);
+            self.digests.doubt(&full_path);
         }
         sent
     }
