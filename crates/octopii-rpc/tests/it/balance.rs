@@ -383,7 +383,7 @@ async fn work(fleet: &Fleet, millis: u64) -> usize {
 
 #[simulated]
 async fn cancelled_calls_eject_no_server() {
-    for cancelled in [1, 2, 7, 8, 20] {
+    for cancelled in [1, 2, 7, 8, 9, 20] {
         let fleet = workers(None).await;
         let burst = async || BTreeSet::from_iter(join_all((0..90).map(|_| work(&fleet, 50))).await);
         burst().await;
@@ -391,7 +391,11 @@ async fn cancelled_calls_eject_no_server() {
         for _ in 0..cancelled {
             timeout(Duration::from_secs(5), work(&fleet, 60_000)).await.unwrap_err();
         }
-        burst().await;
+        let mut in_turn = BTreeSet::new();
+        for _ in 0..60 {
+            in_turn.insert(work(&fleet, 50).await);
+        }
+        assert_eq!(in_turn.len(), 3, "after {cancelled} cancelled calls");
         assert_eq!(burst().await.len(), 3, "after {cancelled} cancelled calls");
     }
 }

@@ -104,7 +104,9 @@ impl ServerPool {
         // A call can have ended since, and ejected the working server.
         let chosen = eligible.or_else(|| state.choose(load))?;
         state.next = chosen + 1;
-        Some(state.servers[chosen].begin_call(turn, class))
+        let mut guard = state.servers[chosen].begin_call(turn, class);
+        guard.had_working_server = has_working_server;
+        Some(guard)
     }
 
     /// Returns the addresses of a name, and remembers them.

@@ -292,6 +292,7 @@ impl PooledServer {
             confirms_streams: record.confirms_streams,
             since: turn.at,
             overdue_at: turn.at,
+            had_working_server: true,
             is_counted: true,
             class,
         }
@@ -312,6 +313,9 @@ pub(in crate::client) struct LoadGuard {
     since: Instant,
     /// From this time on, a call that ends without an answer has missed its deadline.
     pub(super) overdue_at: Instant,
+    /// Whether any server was answering the method when the call began. If the callers cancel their
+    /// calls at all servers, that says nothing about this one.
+    pub(super) had_working_server: bool,
     /// Whether the guard still counts among the [`calls`](ServerRecord::calls).
     is_counted: bool,
     class: CallClass,
@@ -411,7 +415,7 @@ impl Drop for LoadGuard {
             {
                 if Instant::now() >= self.overdue_at {
                     history.record_no_answer(self.since);
-                } else {
+                } else if self.had_working_server {
                     history.record_cancellation(self.since);
                 }
                 history.latency.record_at_least(self.since.elapsed().as_secs_f32());

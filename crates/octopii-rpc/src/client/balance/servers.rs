@@ -25,8 +25,8 @@ use crate::status::{Code, Status};
 ///   other error, clearly more often than another gets at most its even share.
 /// - **Outages.** Calls avoid a server that drains, has a closed port, or has not answered for half
 ///   a second. It gets calls again when it answers a probe. If calls are lost with it, all other
-///   servers get a probe too, and those calls move only to one that has answered. While no server is available, a call
-///   waits, and fails with [`Code::Unavailable`] at its deadline.
+///   servers get a probe too, and those calls move only to one that has answered. While no server
+///   is available, a call waits, and fails with [`Code::Unavailable`] at its deadline.
 /// - **Hanging methods.** If a call reaches its deadline after an unusually long wait, further
 ///   calls of that method avoid its server for four times that wait. The pause doubles with each
 ///   failed trial, up to 64 waits or a minute, and a success ends it. It does not apply while all
