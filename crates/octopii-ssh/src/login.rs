@@ -54,6 +54,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// ever, not even from a watch.
 const MAX_UPLOAD_RETRIES: u32 = 5;
 
+/// Maximum number of repetitions of a login whose question has got no turn. Each starts when the
+/// terminal is free.
+const MAX_MISSED_TURNS: u32 = 3;
+
 /// Maximum number of repetitions of a login that sshd has dropped. Each has fewer others beside it.
 const MAX_DROPS: u32 = 8;
 
@@ -387,7 +391,10 @@ impl LoginManager {
     ) -> Result<(Box<dyn LoginProcess>, ScriptStreams, ScriptStep), Error> {
         let line = &[command.to_owned()];
         let mut outcome = self.attempt_in_crowd(login, line, settings).await;
-        while outcome.as_ref().is_err_and(FailedLogin::has_missed_turn) {
+        for _ in 0..MAX_MISSED_TURNS {
+            if !outcome.as_ref().is_err_and(FailedLogin::has_missed_turn) {
+                break;
+            }
             let _alone = self.repeated_question.lock().await;
             self.program.until_terminal_is_free().await;
             outcome = self.attempt_in_crowd(login, line, settings).await;

@@ -340,7 +340,7 @@ impl SshProcess {
         let has_expired =
             has_failed_itself && helpers.has_waited && self.messages.end_with_closure();
         if has_expired {
-            self.terminal.has_impatient_server.send_replace(true);
+            self.terminal.expired_login.notify_waiters();
         }
         LoginExit {
             status,

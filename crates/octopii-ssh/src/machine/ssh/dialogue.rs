@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
 use super::messages::SshMessages;
@@ -26,9 +26,9 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct TerminalTurns {
     /// Held by the login whose question is on the terminal.
     pub(super) turn: tokio::sync::Mutex<()>,
-    /// Set when a server has ended a login during its wait. The other questions then stop waiting,
-    /// because their answers would come too late as well.
-    pub(super) has_impatient_server: watch::Sender<bool>,
+    /// Notified when a server has ended a login during its wait. The questions that wait at that
+    /// time then give up, because their answers would come too late as well.
+    pub(super) expired_login: Notify,
 }
 
 /// What the helpers of a login have done.
@@ -115,11 +115,10 @@ impl Dialogue {
 
     /// Returns when the helper has ended. Fails if the question gets no turn in time.
     async fn ask_in_turn(&self, helper: &mut WaitingHelper) -> io::Result<()> {
-        let mut impatience = self.terminal.has_impatient_server.subscribe();
         let too_late = async {
             self.helpers.lock().has_waited = true;
             // Both results end the wait.
-            let _ = timeout(LONGEST_WAIT, impatience.wait_for(|is_set| *is_set)).await;
+            let _ = timeout(LONGEST_WAIT, self.terminal.expired_login.notified()).await;
         };
         let _turn = tokio::select! {
             biased;
