@@ -38,6 +38,10 @@ class Client:
     A request tries the nodes in turn for `timeout` seconds, at most 240. `ca_file` replaces the
     system's certificate authorities. `transport` replaces the connections, such as for a proxy.
     Without it, each address of a name counts as a node.
+
+    A client cannot be pickled. After a fork, leases and locks stay with the parent, and using them
+    in the child raises `LeaseLost`. The child also cannot use a streaming call that the parent has
+    opened, or a custom `transport` that the parent has used.
     """
 
     def __init__(

@@ -47,6 +47,10 @@ impl Consensus {
 
     /// Runs a read of the application. In a handler whose caller can ask another server, a member
     /// without a quorum gives up after half of the call's remaining time.
+    ///
+    /// The read keeps waiting for a quorum in other calls, and if the handler's own task has
+    /// proposed a command on this member. A member needs up to 3 s to tell a partition from an
+    /// election, so a call with a shorter deadline can time out in those seconds.
     #[doc(hidden)]
     pub async fn unless_cut_off<T>(
         &self,

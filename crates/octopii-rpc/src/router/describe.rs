@@ -115,6 +115,10 @@ impl Router {
     /// - serde drops unknown fields. `service!` detects the loss and fails the call. With
     ///   [`register`](Self::register), add `#[serde(deny_unknown_fields)]` to get the same
     ///   protection.
+    /// - An old server refuses a new field, unless it has `skip_serializing_if`.
+    /// - A renamed field or a new untagged variant can look like an added field. An old caller of
+    ///   an `extensible` service then gets `None` or another variant, and no error. Keep the old
+    ///   name with `#[serde(rename)]`, and add variants only to enums with a tag.
     pub fn with_reflection(&mut self) -> &mut Self {
         // Every typed call begins with the check of its types.
         self.require(METHODS, Right::Connect)

@@ -2,6 +2,13 @@
 //!
 //! A local copy is a node that sends to itself, through a tunnel in memory. Its content takes a
 //! bulk connection in memory, or is cloned (`octopii-transfer/src/directory/receiver/clones.rs`).
+//!
+//! In a push, reconnecting resets the counters of `--stats`, and can lose lines of output. With
+//! `-H`, it can also replace a hard-linked file, which loses the metadata that the options do not
+//! copy.
+//!
+//! A name is printed only after its file has been synced. After a cancelled push, the last files
+//! that arrived may therefore be missing from the output.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;

@@ -1,4 +1,7 @@
 //! `--delay-updates`: new versions wait under hidden names until all of them have arrived.
+//!
+//! After a full disk, no file is renamed, but a file that a directory replaces may already be
+//! deleted.
 
 use std::borrow::Cow;
 use std::ffi::{OsStr, OsString};

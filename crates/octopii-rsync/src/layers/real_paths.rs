@@ -1,5 +1,8 @@
 //! The real place of each path in the destination. With `--keep-dirlinks`, it can lie behind a
 //! symbolic link.
+//!
+//! If that option makes two source directories land in one, `--delete` deletes nothing at its top
+//! level, but can still delete files in its subdirectories.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,7 @@
 //! Lists names on a host for the Tab key. That needs only a shell there, so nothing is uploaded.
+//!
+//! After a failed login, Tab does not connect to that host or its jump host for a minute, because
+//! sshd shuts a client out after a few failures.
 
 mod pauses;
 

@@ -3,6 +3,8 @@
 //! sshd drops connections while too many have not yet authenticated. Nothing shows when a login has
 //! passed a jump host, so it keeps its place for a *turn*, after which it probably waits for a dead
 //! host. Each drop shows that this guess was wrong, so it halves the places, and doubles the turn.
+//!
+//! With `LogLevel QUIET`, a drop looks like a refusal, so that login is not repeated.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -6,6 +6,11 @@
 //!
 //! ssh takes a helper that fails for an empty password, and sends that to the server. A helper
 //! without an answer therefore ends its ssh.
+//!
+//! If `-e` names another program than `ssh`, its questions can appear together. A login that could
+//! be asking out of sight, through the agent or after a message of ssh, gets at least a minute on a
+//! terminal or a desktop, except in `octopii rsync`. On macOS, the question of a single host cannot
+//! be seen, so its login gets five minutes.
 
 pub(crate) mod helper;
 

@@ -3,6 +3,9 @@
 //! After a reset that the host has not noticed, the earlier remote side still has its port, its
 //! locks and its partial files. All remote sides for one destination of one command have the same
 //! certificate, and no other process has it. So that certificate names them.
+//!
+//! This needs Linux on the host. Elsewhere, a directory waits until the earlier process gives up,
+//! and a single file starts again.
 
 use std::future::pending;
 use std::io;

@@ -13,6 +13,8 @@
 //! Each limit is a leaky bucket. Both are emptied whenever quinn has nothing more to send, so they
 //! cost nothing while no other stream wants the link. They also keep quinn's backlog of calls
 //! short, which a new transfer would have to wait for.
+//!
+//! Large bodies finish in the order of their start, although a short one passes a long one.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};

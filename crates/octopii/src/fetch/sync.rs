@@ -3,6 +3,9 @@
 //!
 //! Every error leads to a transfer of the whole directory, which sends all differences. Nothing is
 //! stored on either side, so a restart has the same effect.
+//!
+//! With `-L`, the targets of symlinks are polled, which takes about 300 bytes for each. The loop
+//! can therefore report that the copy is in sync between two polls.
 
 use std::mem::take;
 use std::time::Duration;

@@ -12,6 +12,10 @@
 //!
 //! Equal revisions hide a command that all members have skipped. They also hide that two members
 //! have skipped equally many different commands, unless one member was outvoted in between.
+//!
+//! A member that catches up by a snapshot cannot be compared if the others no longer remember its
+//! last log entry. If the leader is in a dispute, that member warns, and saves its own state first
+//! if its disk has room.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Changes of the voters on the leader: promotion, replacement and removal, with their checks.
+//!
+//! Before the leader removes itself, a remaining voter must have applied the log, so that the two
+//! can compare their revisions. The command waits for that until its timeout.
 
 use std::collections::BTreeSet;
 

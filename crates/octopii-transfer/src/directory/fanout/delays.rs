@@ -8,6 +8,9 @@
 //!
 //! A slow first peer causes no gap, because all others wait for it. So it is a suspect too, at the
 //! start and whenever the chain has become much slower.
+//!
+//! A peer that keeps delaying the others gets its remaining files directly, which costs the sender
+//! another upload of those files.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,10 @@
 //! Origin of a directory: the machine and the path from which it is sent.
+//!
+//! If the sender has lost its state directory, as in a fresh container, the source directory must
+//! also have the same inode and creation time as before to count as the same origin.
+//!
+//! On a file system without creation times, the receiver may no longer recognize a copy that other
+//! programs have modified. `--delete` then works only with `--existing replace`.
 
 use std::path::Path;
 

@@ -3,6 +3,9 @@
 //! A renamed file keeps its size and time. They only suggest a file: the receiver asks the sender
 //! for the digest, and verifies its copy. A hard link is the last resort on a full disk, because a
 //! limit or an interruption can still keep the old name.
+//!
+//! If two files with the same size and modification time swap their names, both look unchanged, and
+//! only `--checksum` detects the swap.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsString;

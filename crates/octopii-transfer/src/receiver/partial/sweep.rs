@@ -4,6 +4,9 @@
 //! A node sweeps at its start, after an interruption, and regularly. A command *defers* its sweeps
 //! until its work is done or the disk is full, because it has often been started to continue those
 //! very files.
+//!
+//! To resume several expired files in one directory, the user must therefore name them all in one
+//! command, because the first command would delete the other partial files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -2,6 +2,9 @@
 //!
 //! A fetch by digest stores a file under that digest, so most chunks can be found by their name.
 //! Only for other files does a search look at everything, and in a large share only now and then.
+//!
+//! A search goes breadth first. If a file turns out to be damaged when it is sent, the node logs a
+//! warning and stops offering it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::{OsStr, OsString};

@@ -1,4 +1,8 @@
 //! Finds and removes the hidden files of interrupted transfers. All functions block.
+//!
+//! If the partial file of a renamed or removed entry fills the disk, the receiver deletes it at the
+//! end of the directory. Over ssh and locally, a retry then sends what did not fit. Between peers,
+//! the user must run the command again. `octopii rsync` also needs a second run, and `--delete`.
 
 use std::ffi::OsStr;
 use std::io;
