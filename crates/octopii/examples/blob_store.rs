@@ -54,7 +54,8 @@ impl Replica {
         fs::create_dir_all(&chunks)?;
 
         // The file is durable by now. Its sender gets the acknowledgement when the index has it
-        // too, or the refusal that the handler returns.
+        // too, or the refusal that the handler returns. A refused file would stay in the share, so
+        // the policy decides who may write.
         let index = Arc::new(Mutex::new(BTreeSet::new()));
         let own_index = Arc::clone(&index);
         let enter = move |chunk: ReceivedChunk| {

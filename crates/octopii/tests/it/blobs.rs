@@ -1,7 +1,6 @@
 //! What a blob store needs: the results behind a quorum, and a holder that finds its chunks.
 
 use std::fs;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use octopii_testkit::simulated;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
+use crate::fetch::falsify;
 use crate::{fixture, plain_node};
 
 /// A node that shares a directory, and a node that fetches from it.
@@ -80,7 +80,9 @@ async fn a_large_share_reuses_a_search_and_finds_new_chunks_at_once() {
             );
         }
         let other = cache.store_as(Path::new(dir).join("notes.txt"), "other");
-        assert!(!cache.has(other).await, "{dir:?} {levels}");
+        let holders = [cache.holder.local_addr()];
+        let miss = cache.reader.fetch_digest_into(other, holders, tokio::io::sink()).await;
+        assert!(miss.unwrap_err().to_string().contains("try again in a minute"), "{dir} {levels}");
         sleep(Duration::from_secs(60)).await;
         assert!(cache.has(other).await, "{dir:?} {levels}");
     }
@@ -93,18 +95,37 @@ async fn a_holder_stops_offering_a_damaged_chunk() {
     cache.store_as("spare", "content");
     assert!(cache.has(digest).await);
 
-    let file = fs::File::options().write(true).open(cache.share.join(digest.to_string())).unwrap();
-    let modified = file.metadata().unwrap().modified().unwrap();
-    file.write_all_at(b"#", 0).unwrap();
-    file.set_modified(modified).unwrap();
+    let path = cache.share.join(digest.to_string());
+    falsify(&path, b"#ontent");
     assert!(!cache.has(digest).await);
     assert!(cache.has(digest).await, "the spare copy is intact");
 
     fs::remove_file(cache.share.join("spare")).unwrap();
     assert!(!cache.has(digest).await);
-    file.write_all_at(b"c", 0).unwrap();
-    file.set_modified(modified).unwrap();
+    falsify(&path, b"content");
     assert!(cache.has(digest).await, "the file is repaired");
+}
+
+#[simulated]
+async fn a_chunk_that_was_damaged_before_the_start_is_offered_after_its_repair() {
+    let cache = Cache::start().await;
+    let digest = cache.store("", 0, "content");
+    let path = cache.share.join(digest.to_string());
+    falsify(&path, b"#ontent");
+    assert!(!cache.has(digest).await);
+
+    falsify(&path, b"content");
+    assert!(cache.has(digest).await);
+}
+
+#[simulated]
+async fn directories_named_after_commits_are_no_fan_out() {
+    let cache = Cache::start().await;
+    for number in 0..600 {
+        cache.store(&format!("builds/abc{number:04}"), 0, &number.to_string());
+    }
+    assert!(!cache.has(Digest::of(b"new")).await);
+    assert!(cache.has(cache.store("builds/abc0599", 0, "new")).await);
 }
 
 #[simulated]

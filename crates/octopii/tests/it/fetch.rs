@@ -12,7 +12,7 @@ use octopii::rpc::Code;
 use octopii::transfer::{Digest, FetchError, SharedKind, TransferError};
 use octopii::{Config, NodeBuilder, OctopiiNode, StartError};
 use octopii_testkit::loopback::{self, Link};
-use octopii_testkit::{eventually, simulated, world};
+use octopii_testkit::{eventually, eventually_blocking, simulated, world};
 use tempfile::tempdir;
 
 use crate::{config, fixture};
@@ -186,11 +186,17 @@ async fn transfers_that_were_not_requested_are_refused() {
 }
 
 /// Changes a file after its digest is known, but keeps its size and time.
-fn falsify(path: &Path, data: &[u8]) {
-    let modified = fs::metadata(path).unwrap().modified().unwrap();
+pub(crate) fn falsify(path: &Path, data: &[u8]) {
+    use std::os::unix::fs::{FileExt, MetadataExt};
+
     let file = fs::OpenOptions::new().write(true).open(path).unwrap();
-    std::os::unix::fs::FileExt::write_all_at(&file, data, 0).unwrap();
-    file.set_modified(modified).unwrap();
+    let before = file.metadata().unwrap();
+    file.write_all_at(data, 0).unwrap();
+    // The time of the inode has coarse steps.
+    eventually_blocking("a later time of the inode", || {
+        file.set_modified(before.modified().unwrap()).unwrap();
+        file.metadata().unwrap().ctime_nsec() != before.ctime_nsec()
+    });
 }
 
 /// The first peer sends other content, the second one dies, and the third one has the rest.

@@ -53,9 +53,20 @@ struct IndexedFile {
     digest: Digest,
     /// The [`clock`](DigestIndex::clock) when a search has last met the file.
     met_at: u64,
-    /// Whether a transfer could not read this digest. Neither damage on the disk nor a repair with
-    /// `cp -p` changes the version, so each request for the digest hashes the file again.
-    is_doubted: bool,
+    condition: FileCondition,
+}
+
+/// Neither damage on the disk nor a repair with `cp -p` changes the [`FileStamp`]. The time of the
+/// inode shows a repair, but each new hard link changes it too, so it counts only after damage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FileCondition {
+    Sound,
+    /// Its name or a transfer contradicts its digest.
+    Doubted,
+    /// It was hashed again, when its inode had this time.
+    Watched {
+        changed_ns: i128,
+    },
 }
 
 /// Size, modification time and inode. A file with other values is hashed again.
@@ -155,10 +166,15 @@ impl ShareDigestCache {
         found
     }
 
+    /// Returns whether a miss at this time has relied on an earlier search.
+    pub(super) fn has_reused_search(&self, shares: &[Share], now: Instant) -> bool {
+        shares.iter().any(|share| self.recent.precedes(&share.path, now))
+    }
+
     /// Lets a file be hashed before it is offered again.
     pub(super) fn doubt(&self, full_path: &Path) {
         if let Some(file) = self.known.lock().files.get_mut(full_path) {
-            file.is_doubted = true;
+            file.condition = FileCondition::Doubted;
         }
     }
 }
@@ -249,7 +265,7 @@ impl DigestSearch<'_> {
                 if let Some(chunk) = self.named(root, &path) {
                     return WalkEnd::Found(chunk);
                 }
-                let mut deeper = fan_out.clone().filter(|_| is_hexadecimal(&name));
+                let mut deeper = fan_out.clone().filter(|_| is_digest_part(&name));
                 if let Some(deeper) = &mut deeper {
                     deeper.levels.push(name.len());
                     layout.fan_outs.insert(deeper.clone());
@@ -276,17 +292,23 @@ impl DigestSearch<'_> {
 
         let full = root.path.join(path);
         let known = self.known.lock().recall(&full, version(found));
-        if let Some(file) = known
-            && !(file.is_doubted && file.digest == self.wanted)
-        {
-            return Some(file.digest);
+        let mut condition = FileCondition::Sound;
+        if let Some(file) = known {
+            if file.condition != FileCondition::Sound {
+                let inode = root.dir.open_file(path).ok()?.version().ok()?;
+                condition = FileCondition::Watched { changed_ns: inode.changed_ns };
+            }
+            if condition == file.condition {
+                return Some(file.digest);
+            }
         }
 
         let digest = root.dir.digest(path, found.len, self.is_needed).ok()?;
-        if known.is_some_and(|doubted| doubted.digest != digest) {
-            return None;
+        let named_after = path.file_name().and_then(|name| name.to_str()?.parse::<Digest>().ok());
+        if known.is_none() && named_after.is_some_and(|name| name != digest) {
+            condition = FileCondition::Doubted;
         }
-        self.known.lock().insert(full.into(), version(found), digest);
+        self.known.lock().insert(full.into(), version(found), digest, condition);
         Some(digest)
     }
 }
@@ -295,12 +317,14 @@ impl DigestSearch<'_> {
 fn fan_out_of(dir: &Path, names: &[OsString]) -> Option<FanOut> {
     // Decimal names are more likely to be numbers of customers, or dates.
     let has_letter = |name: &&OsString| name.as_encoded_bytes().iter().any(u8::is_ascii_alphabetic);
-    let parts = names.iter().filter(|name| is_hexadecimal(name)).filter(has_letter);
+    let parts = names.iter().filter(|name| is_digest_part(name)).filter(has_letter);
     (parts.count() >= FAN_OUT).then(|| FanOut { dir: dir.to_owned(), levels: Vec::new() })
 }
 
-fn is_hexadecimal(name: &OsStr) -> bool {
-    name.as_encoded_bytes().iter().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+/// A longer name is more likely to be the id of a commit.
+fn is_digest_part(name: &OsStr) -> bool {
+    let is_digit = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    name.len() <= 3 && name.as_encoded_bytes().iter().all(is_digit)
 }
 
 impl DigestIndex {
@@ -318,7 +342,13 @@ impl DigestIndex {
         Some(*file)
     }
 
-    fn insert(&mut self, path: Arc<Path>, version: FileStamp, digest: Digest) {
+    fn insert(
+        &mut self,
+        path: Arc<Path>,
+        version: FileStamp,
+        digest: Digest,
+        condition: FileCondition,
+    ) {
         if self.files.len() >= MAX_KNOWN {
             // This keeps all files of the latest search, and at most half of the limit.
             let oldest = self.clock - MAX_SEARCHED as u64;
@@ -328,7 +358,7 @@ impl DigestIndex {
         }
 
         self.clock += 1;
-        let file = IndexedFile { version, digest, met_at: self.clock, is_doubted: false };
+        let file = IndexedFile { version, digest, met_at: self.clock, condition };
         if let Some(outdated) = self.files.insert(Arc::clone(&path), file) {
             self.by_digest.remove(&(outdated.digest, Arc::clone(&path)));
         }

@@ -77,6 +77,11 @@ impl RecentSearches {
         None
     }
 
+    /// Returns whether the latest search of a share began before `now`, and so can be reused.
+    pub(super) fn precedes(&self, share: &Path, now: Instant) -> bool {
+        self.0.lock().get(share).is_some_and(|search| search.begun < now)
+    }
+
     /// Records the end of a search of the whole share. It has no layout if it has ended early.
     pub(super) fn end(&self, share: &Path, begun: Instant, layout: Option<ShareLayout>) {
         let mut searches = self.0.lock();

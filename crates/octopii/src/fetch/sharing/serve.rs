@@ -377,13 +377,16 @@ impl ShareServer {
         if let Some(found) = search(&self.glances, SearchEffort::Glance).await? {
             return Ok(found);
         }
-        let everything = SearchEffort::Everything(self.endpoint.executor().now());
-        search(&self.searches, everything).await?.ok_or_else(|| {
-            Status::new(
-                Code::NotFound,
-                format!("there is no shared file with the SHA-256 {digest}"),
-            )
-        })
+        let now = self.endpoint.executor().now();
+        if let Some(found) = search(&self.searches, SearchEffort::Everything(now)).await? {
+            return Ok(found);
+        }
+
+        let mut message = format!("there is no shared file with the SHA-256 {digest}");
+        if self.digests.has_reused_search(&shares, now) {
+            message += ". If it is new and has another name, try again in a minute";
+        }
+        Err(Status::new(Code::NotFound, message))
     }
 
     /// Opens a regular file for a reader in this process.
