@@ -64,7 +64,8 @@ use crate::state::{LogState, Operation, TopicState};
 /// - **Purge**: the cursor skips purged entries and counts them in [`Self::skipped`]. If the
 ///   acknowledged position was among them, it moves to the first entry.
 /// - **Truncation**: positions beyond the new end move back to it. The cursor returns new entries
-///   with the same indexes. A batch from before acknowledges only the entries that have stayed.
+///   with the same indexes. An `ack` that a batch got earlier covers only the entries that have
+///   stayed. The other changes of that batch still commit.
 /// - **Full disk** ([`Error::StorageFull`]): the acknowledged position reverts with the failed
 ///   operations. The read position stays; [`Self::seek`] can move it back. Without `Synced`, the
 ///   cursor may have returned entries that then failed. It also returns their replacements.

@@ -85,6 +85,13 @@ impl ReadPosition {
         self.truncations.push(Truncation { generation: self.generation, end });
     }
 
+    /// Of the truncations up to the cursor's `position`, the latest limits an old batch as well as
+    /// all the others.
+    fn forget_truncations(&mut self, position: u64) {
+        let passed = self.truncations.partition_point(|truncation| truncation.end <= position);
+        self.truncations.drain(..passed.saturating_sub(1));
+    }
+
     /// Returns the end of the entries that an acknowledgement from `generation` covers.
     fn covered_end(&self, upto: u64, generation: u64) -> u64 {
         // The reader has not come this far again, so the caller has the index from before a reset.
@@ -258,6 +265,7 @@ impl TopicState {
                 self.removal_count += 1;
                 for reader in self.readers.values_mut() {
                     reader.truncate(self.next);
+                    reader.forget_truncations(self.first);
                     reader.unacknowledged = reader.unacknowledged.min(self.next);
                 }
             }
@@ -329,9 +337,7 @@ impl LogState {
         {
             if *id == reader {
                 open.unacknowledged = open.unacknowledged.max(upto);
-                // Of those behind the cursor, the latest limits an old batch as well as the others.
-                let passed = open.truncations.partition_point(|it| it.end <= upto);
-                open.truncations.drain(..passed.saturating_sub(1));
+                open.forget_truncations(upto);
             } else {
                 open.has_rival |= upto > at;
             }
