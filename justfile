@@ -27,6 +27,7 @@ ci:
 
 # Decide whether this commit is fit to release, as root. A check that the machine cannot run fails
 release-check *args:
+    @[ -z "$(git status --porcelain)" ] || { echo "FAILED: commit your changes first, because a release is a commit"; exit 1; }
     @exec tests/full/run --no-skips --minutes 60 {{args}} ci stored-data compat-previous mutants packages git-install
 
 # Run every suite or the named ones, or continue an interrupted run. Takes hours, and most suites need root: `just full ssh soak`
@@ -102,7 +103,7 @@ compat-previous:
 
 # Open the data that each release has written
 stored-data:
-    cargo test --test it fixture_
+    cargo test --test it -- fixture record_of_
 
 # Send, resume, replace and delete on each file system that can be mounted, as root: `just file-systems xfs`
 file-systems *names: _root
