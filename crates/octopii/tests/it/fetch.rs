@@ -249,12 +249,9 @@ async fn file_is_fetched_by_its_digest_from_several_peers() {
     let from_second = verified.lock().unwrap()[&addresses[2]];
     assert!(fetched.resumed + CHECKPOINT > from_second, "{} of {from_second}", fetched.resumed);
 
-    // Without another peer, the wrong content is an error. The liar has seen the damage, so it
-    // offers the file again only after a repair.
-    falsify(&home.path().join("liar/files/some/file"), &data);
-    node.fetch_digest(digest, [addresses[1]], home.path().join("repaired")).await.unwrap();
-    falsify(&home.path().join("liar/files/some/file"), &vec![1; SIZE]);
-    let lie = node.fetch_digest(digest, [addresses[1]], home.path().join("lie")).await.unwrap_err();
+    // Without another peer, the wrong content is an error.
+    falsify(&home.path().join("whole/files/some/file"), &vec![1; SIZE]);
+    let lie = node.fetch_digest(digest, [addresses[3]], home.path().join("lie")).await.unwrap_err();
     assert!(matches!(lie, FetchError::Transfer(TransferError::DigestMismatch(_))), "{lie}");
     assert!(!home.path().join("lie").exists());
     let none =

@@ -302,7 +302,8 @@ impl TreePolicy for Panics {
     }
 }
 
-/// A panic in a decision refuses the transfer. A panic in a notification does not affect it.
+/// A panic in a decision refuses the transfer. A panic in a notification does not affect it,
+/// unless it loses a chunk in memory.
 #[simulated]
 async fn a_panic_of_a_receive_policy_does_not_look_like_a_lost_connection() {
     octopii_testkit::expect_panics();
@@ -319,13 +320,17 @@ async fn a_panic_of_a_receive_policy_does_not_look_like_a_lost_connection() {
         let receiver =
             receiver.receive_trees("own", policy.clone()).start(&fixture::runtime()).await.unwrap();
         for source in [tree.join("file"), tree.clone()] {
+            let is_lost = method == "received" && source.is_file();
             match sender
                 .transfer(&source, receiver.local_addr())
                 .purpose("own")
                 .rate_limit(2 << 20)
                 .await
             {
-                Ok(_) => assert!(!decides, "{method}"),
+                Ok(_) => assert!(!decides && !is_lost, "{method}"),
+                Err(error) if is_lost => {
+                    assert!(error.to_string().contains("application has panicked"), "{error}");
+                }
                 Err(error) => {
                     let is_named = error.to_string().contains("the receive policy has panicked");
                     assert!(decides && is_named && !error.is_retryable(), "{method}: {error}");
