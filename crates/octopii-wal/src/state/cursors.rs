@@ -263,9 +263,11 @@ impl TopicState {
             }
             RecordKind::Truncate => {
                 self.removal_count += 1;
+                // A purge that is not written yet can still fail.
+                let purged = self.written.entries.first();
                 for reader in self.readers.values_mut() {
                     reader.truncate(self.next);
-                    reader.forget_truncations(self.first);
+                    reader.forget_truncations(purged);
                     reader.unacknowledged = reader.unacknowledged.min(self.next);
                 }
             }

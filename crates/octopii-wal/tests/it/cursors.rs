@@ -267,6 +267,32 @@ fn full_disk_reverts_acknowledgements() {
 }
 
 #[test]
+fn failed_purge_lets_no_old_batch_acknowledge_replacements() {
+    let disk = Disk::with_dir("/wal");
+    let log = open(&disk);
+    let topic = log.topic("t").unwrap();
+    fill(&topic, 0..10);
+    let mut cursor = topic.cursor("c").unwrap();
+    indexes(&mut cursor, usize::MAX);
+    let mut batch = log.batch();
+    batch.ack(&cursor, 10);
+    for end in [5, 7] {
+        topic.truncate(end).unwrap().wait().unwrap();
+        fill(&topic, end..10);
+        indexes(&mut cursor, usize::MAX);
+    }
+
+    disk.set_capacity(disk.used());
+    let purged = topic.purge(8).unwrap();
+    let truncated = topic.truncate(9).unwrap();
+    assert!(topic.append(vec![0; 60_000]).unwrap().wait().is_err());
+    assert!(purged.wait().is_err() && truncated.wait().is_err());
+
+    log.commit(batch).unwrap().wait().unwrap();
+    assert_eq!(cursor.acknowledged(), 5);
+}
+
+#[test]
 fn entries_truncated_during_a_read_are_not_returned() {
     let disk = Disk::with_dir("/wal");
     let log = open(&disk);
