@@ -61,9 +61,10 @@ struct IndexedFile {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FileCondition {
     Sound,
-    /// Its name or a transfer contradicts its digest.
+    /// A transfer contradicts its digest.
     Doubted,
-    /// It was hashed again, when its inode had this time.
+    /// It was doubted, or its name contradicts its digest. It was hashed when its inode had this
+    /// time.
     Watched {
         changed_ns: i128,
     },
@@ -292,22 +293,21 @@ impl DigestSearch<'_> {
 
         let full = root.path.join(path);
         let known = self.known.lock().recall(&full, version(found));
-        let mut condition = FileCondition::Sound;
-        if let Some(file) = known {
-            if file.condition != FileCondition::Sound {
-                let inode = root.dir.open_file(path).ok()?.version().ok()?;
-                condition = FileCondition::Watched { changed_ns: inode.changed_ns };
-            }
-            if condition == file.condition {
-                return Some(file.digest);
-            }
+        if let Some(IndexedFile { digest, condition: FileCondition::Sound, .. }) = known {
+            return Some(digest);
         }
 
+        let inode = root.dir.open_file(path).ok()?.version().ok()?;
+        let watched = FileCondition::Watched { changed_ns: inode.changed_ns };
+        if let Some(unchanged) = known.filter(|file| file.condition == watched) {
+            return Some(unchanged.digest);
+        }
+
+        // After a read error, the next search tries again, because the cause may be gone by then.
         let digest = root.dir.digest(path, found.len, self.is_needed).ok()?;
         let named_after = path.file_name().and_then(|name| name.to_str()?.parse::<Digest>().ok());
-        if known.is_none() && named_after.is_some_and(|name| name != digest) {
-            condition = FileCondition::Doubted;
-        }
+        let is_suspect = known.is_some() || named_after.is_some_and(|name| name != digest);
+        let condition = if is_suspect { watched } else { FileCondition::Sound };
         self.known.lock().insert(full.into(), version(found), digest, condition);
         Some(digest)
     }

@@ -384,7 +384,7 @@ impl ShareServer {
 
         let mut message = format!("there is no shared file with the SHA-256 {digest}");
         if self.digests.has_reused_search(&shares, now) {
-            message += ". If it is new and has another name, try again in a minute";
+            message += ". If it is new, try again in a minute";
         }
         Err(Status::new(Code::NotFound, message))
     }
