@@ -514,6 +514,10 @@ impl LoginManager {
         // As with `--rsync-path='sudo rsync'`.
         let has_own_launch = !matches!(self.launch, LaunchMethod::Script);
         match exit.code() {
+            _ if exit.has_missed_turn => Error::unreachable(format!(
+                "cannot log in to {login}: {}; its question has waited too long for the terminal, so repeat the command",
+                reason.trim_end_matches('.')
+            )),
             // The codes of a shell that cannot run a program.
             Some(126 | 127) => Error::failed(format!(
                 "cannot log in to {login}: {reason}; install ssh, or name another command with -e"
