@@ -27,8 +27,11 @@ ci:
 
 # Decide whether this commit is fit to release, as root. A check that the machine cannot run fails
 release-check *args:
-    @[ -z "$(git status --porcelain)" ] || { echo "FAILED: commit your changes first, because a release is a commit"; exit 1; }
-    @exec tests/full/run --no-skips --minutes 60 {{args}} ci stored-data compat-previous mutants packages git-install
+    #!/usr/bin/env bash
+    [ -z "$(git status --porcelain)" ] || { echo "FAILED: commit your changes first, because a release is a commit"; exit 1; }
+    # These would select other binaries, fewer seeds or another profile.
+    unset "${!OCTOPII@}" "${!DIST_@}"
+    exec tests/full/run --no-skips --minutes 60 {{args}} ci stored-data compat-previous mutants packages git-install
 
 # Run every suite or the named ones, or continue an interrupted run. Takes hours, and most suites need root: `just full ssh soak`
 full *args:
@@ -99,7 +102,8 @@ compat *releases_and_parts:
 
 # The same against the previous release only
 compat-previous:
-    tests/compat/run previous
+    cargo test --no-run
+    OCTOPII_NEW="${CARGO_TARGET_DIR:-target}/debug/octopii" tests/compat/run previous
 
 # Open the data that each release has written
 stored-data:
