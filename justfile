@@ -102,8 +102,7 @@ compat *releases_and_parts:
 
 # The same against the previous release only
 compat-previous:
-    cargo test --no-run
-    OCTOPII_NEW="${CARGO_TARGET_DIR:-target}/debug/octopii" tests/compat/run previous
+    tests/compat/run previous
 
 # Open the data that each release has written
 stored-data:
