@@ -59,8 +59,8 @@ impl SwitchOptions {
         Self { undoes_on_failure: true, ..self }
     }
 
-    /// Lets the followers cancel a hook that still runs for another version. Otherwise, the next
-    /// hook waits for it.
+    /// Lets the followers cancel a hook that still runs for another version, or for an earlier
+    /// switch to this one. Otherwise, the next hook waits for it.
     pub fn interrupt(self) -> Self {
         Self { interrupts: true, ..self }
     }

@@ -123,7 +123,8 @@ fn judge(
     let others = lagging(record, version, followers);
     let has_given_up =
         |it: &&FollowerReport| it.ordered >= record.ordered && it.refused.contains(&version);
-    let (state, verb) = if is_head { ("current", "switched to") } else { ("staged", "checked") };
+    let (state, verb) =
+        if is_head { ("current", "completed the switch to") } else { ("staged", "checked") };
     let problem = match (others.len(), followers.len()) {
         (0, 0) => {
             "no follower is running for this release: start `octopii release follow` on each \

@@ -1,6 +1,7 @@
 //! The command after a switch. It runs beside the other steps of a follower, so that a hanging one
 //! cannot hold the link.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -19,9 +20,8 @@ const GRACE: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(super) struct RunningCommand {
     pub(super) version: u64,
-    /// Whether the link has moved since the command began. Its success then says nothing about the
-    /// service.
-    pub(super) is_outdated: bool,
+    /// The revision of the orders when the link has first moved, after the command began.
+    outdated_at: Arc<OnceLock<u64>>,
     running: Shared<BoxFuture<'static, CommandOutcome>>,
 }
 
@@ -44,17 +44,33 @@ impl RunningCommand {
     ) -> Self {
         let version = installed.version();
         let hook = hook(installed);
+        let outdated_at = Arc::<OnceLock<u64>>::default();
+        let is_interrupted = {
+            let outdated_at = Arc::clone(&outdated_at);
+            move |now: &FollowerOrders| now.interrupts(version, known, outdated_at.get().copied())
+        };
         let running = async move {
             tokio::select! {
                 biased;
-                () = interruption(executor, orders, version, known) => CommandOutcome::Interrupted,
+                () = interruption(executor, orders, is_interrupted) => CommandOutcome::Interrupted,
                 ended = hook => ended.map_or_else(CommandOutcome::Failed, |()| CommandOutcome::Succeeded),
             }
         };
         let running = running.boxed().shared();
         // The hook must start while the link still leads to its version.
         running.clone().now_or_never();
-        Self { version, is_outdated: false, running }
+        Self { version, outdated_at, running }
+    }
+
+    /// Records that the link has moved, under the orders up to the revision `known`.
+    pub(super) fn mark_outdated(&self, known: u64) {
+        self.outdated_at.get_or_init(|| known);
+    }
+
+    /// Returns whether the link has moved since the command began. Its success then says nothing
+    /// about the service.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.outdated_at.get().is_some()
     }
 
     pub(super) fn ending(&self) -> Option<CommandOutcome> {
@@ -79,16 +95,13 @@ impl RunningCommand {
     }
 }
 
-/// Waits until an order after the revision `known` stops the command for `version`.
+/// Waits until an order stops a command.
 async fn interruption(
     executor: Executor,
     mut orders: watch::Receiver<Option<FollowerOrders>>,
-    version: u64,
-    known: u64,
+    is_interrupted: impl Fn(&FollowerOrders) -> bool,
 ) {
-    let is_interrupted =
-        |now: &Option<FollowerOrders>| now.as_ref().is_some_and(|it| it.interrupts(version, known));
-    if orders.wait_for(is_interrupted).await.is_err() {
+    if orders.wait_for(|now| now.as_ref().is_some_and(&is_interrupted)).await.is_err() {
         return std::future::pending().await;
     }
     let is_urgent = |now: &Option<FollowerOrders>| {

@@ -83,10 +83,13 @@ impl FollowerOrders {
         }
     }
 
-    /// Returns whether an order after the revision `known` ends a command that runs for this
-    /// version.
-    pub(super) fn interrupts(&self, version: u64, known: u64) -> bool {
-        self.ledger.interrupted > known && self.rolled_out().or(self.record.head) != Some(version)
+    /// Returns whether an order ends the command for `version` that began at the revision `known`.
+    /// An order for that same version spares the command, unless the link has left it before, at
+    /// the revision `outdated_at`.
+    pub(super) fn interrupts(&self, version: u64, known: u64, outdated_at: Option<u64>) -> bool {
+        let is_wanted = self.rolled_out().or(self.record.head) == Some(version);
+        let since = if is_wanted { outdated_at } else { Some(known) };
+        since.is_some_and(|since| self.ledger.interrupted > since)
     }
 
     /// Returns how the rollout has ended, if it has done so after the revision `known`.

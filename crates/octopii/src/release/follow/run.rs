@@ -200,7 +200,9 @@ impl<'a> FollowerLoop<'a> {
         if linked != self.linked {
             self.done
                 .retain(|(step, _)| !matches!(step, FollowerStep::Switch | FollowerStep::Repair));
-            self.command.iter_mut().for_each(|command| command.is_outdated = true);
+            if let Some(command) = &self.command {
+                command.mark_outdated(self.obeyed.map_or(0, |obeyed| obeyed.ordered));
+            }
         }
         self.linked = linked;
         self.current = linked;

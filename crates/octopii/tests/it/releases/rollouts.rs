@@ -294,6 +294,36 @@ async fn undo_moves_the_link_at_once_and_ends_a_hook_only_on_request() {
 }
 
 #[simulated]
+async fn interrupt_ends_a_hook_of_the_same_version_only_after_the_link_has_left_it() {
+    for options in [SwitchOptions::default().interrupt(), batches(1).interrupt()] {
+        run(1, async |world| {
+            let hooks = Hooks::default();
+            let undoing = async |first| {
+                let hanging = world.put("hanging").await;
+                eventually("the hook", async || hooks.runs("hanging") == [0]).await;
+                let again = SwitchOptions::default().interrupt();
+                world.releases.switch_with("site", hanging, None, again).await.unwrap();
+                let error = world.releases.wait("site", hanging, SOON).await.unwrap_err();
+                assert!(error.message.contains("not completed the switch"), "{error}");
+
+                for version in [first, hanging] {
+                    assert_eq!(world.releases.undo("site").await, Ok(version));
+                    let error = world.releases.wait("site", version, SOON).await.unwrap_err();
+                    assert!(error.message.contains(&format!("{version} --interrupt")), "{error}");
+                }
+                assert_eq!(hooks.runs("hanging"), [0]);
+
+                world.releases.switch_with("site", hanging, None, options).await.unwrap();
+                eventually("the next hook", async || hooks.runs("hanging") == [0, 0]).await;
+                assert_eq!(hooks.0.lock().most_at_once, 1);
+            };
+            hooks.beside(world, 1, undoing).await;
+        })
+        .await;
+    }
+}
+
+#[simulated]
 async fn later_version_waits_for_a_running_hook() {
     run(1, async |world| {
         let hooks = Hooks::default();

@@ -128,7 +128,7 @@ impl FollowerLoop<'_> {
                     .to_owned(),
             );
         }
-        let outdated = self.command.as_ref().filter(|command| command.is_outdated)?.version;
+        let outdated = self.command.as_ref().filter(|command| command.is_outdated())?.version;
         let (_, current) = steps.iter().find(|(step, _)| *step == FollowerStep::Exec)?;
         Some(format!(
             "the command after the switch to version {outdated} is still running: to stop it, run \

@@ -69,22 +69,21 @@ impl FollowerLoop<'_> {
         let Some(ending) = self.command.as_ref().and_then(RunningCommand::ending) else {
             return Ok(());
         };
-        let Some(RunningCommand { version, is_outdated, .. }) = self.command.take() else {
-            return Ok(());
-        };
+        let Some(command) = self.command.take() else { return Ok(()) };
+        let version = command.version;
         let rolled_out = self.orders.borrow().as_ref().and_then(FollowerOrders::rolled_out);
         // The first failure halts a rollout. Further attempts would add to the batch that continues
         // it.
         let attempts = if rolled_out == Some(version) { 1 } else { ATTEMPTS };
+        let is_replaced_in_turn =
+            rolled_out.is_some_and(|other| other != version) && !self.follow.runs_once;
         let failure = match ending {
             // The link stays until the turn of this follower, and the command must not begin again.
-            CommandOutcome::Interrupted if rolled_out.is_some() && !self.follow.runs_once => {
-                FailedAttempt::of_hook(
-                    "command after the switch",
-                    "a later `release put`, `use` or `undo` stopped it",
-                    1,
-                )
-            }
+            CommandOutcome::Interrupted if is_replaced_in_turn => FailedAttempt::of_hook(
+                "command after the switch",
+                "a later `release put`, `use` or `undo` stopped it",
+                1,
+            ),
             CommandOutcome::Interrupted => {
                 let warning = format!(
                     "a later `release put`, `use` or `undo` stopped the command for version \
@@ -93,7 +92,7 @@ impl FollowerLoop<'_> {
                 (self.follow.on_event)(FollowEvent::Warning(warning));
                 return Ok(());
             }
-            CommandOutcome::Succeeded if is_outdated => return Ok(()),
+            CommandOutcome::Succeeded if command.is_outdated() => return Ok(()),
             CommandOutcome::Succeeded => {
                 match self.update(move |state| state.announced = Some(version)).await {
                     Ok(()) => {
