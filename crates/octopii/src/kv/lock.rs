@@ -191,7 +191,7 @@ impl Kv {
             if !std::mem::replace(&mut has_warned, true) && !self.time_until(end).is_zero() {
                 let key = key_of(name);
                 tracing::warn!(
-                    "the cluster is unavailable; still waiting for the lock {key}: {}",
+                    "still waiting for the lock {key} after an error: {}",
                     status.message
                 );
             }
@@ -275,8 +275,8 @@ impl Kv {
             .with_advice(octopii_rpc::Advice::Never);
         }
         unavailable(
-            "the lease expired during the wait for the lock: check the cluster's health, or raise \
-             the lease's time to live",
+            "the lease expired during the wait for the lock: if this process was not paused, check \
+             the cluster's health, or raise the lease's time to live",
         )
     }
 }
