@@ -266,14 +266,17 @@ impl DigestSearch<'_> {
                 if let Some(chunk) = self.named(root, &path) {
                     return WalkEnd::Found(chunk);
                 }
-                let mut deeper = fan_out.clone().filter(|_| is_digest_part(&name));
-                if let Some(deeper) = &mut deeper {
+                if let Some(fan_out) = &fan_out
+                    && is_digest_part(&name)
+                {
+                    let mut deeper = fan_out.clone();
                     deeper.levels.push(name.len());
                     layout.fan_outs.insert(deeper.clone());
+                    directories.push_back((path, Some(deeper)));
                 } else {
                     layout.chunk_dirs.push(path.clone());
+                    directories.push_back((path, None));
                 }
-                directories.push_back((path, deeper));
             }
         }
         // A cancellation also ends the hashing of the last file.
@@ -297,17 +300,22 @@ impl DigestSearch<'_> {
             return Some(digest);
         }
 
-        let inode = root.dir.open_file(path).ok()?.version().ok()?;
-        let watched = FileCondition::Watched { changed_ns: inode.changed_ns };
-        if let Some(unchanged) = known.filter(|file| file.condition == watched) {
+        let named_after = path.file_name().and_then(|name| name.to_str()?.parse::<Digest>().ok());
+        // Only a file that can become a suspect needs the time of its inode.
+        let mut condition = FileCondition::Sound;
+        if known.is_some() || named_after.is_some() {
+            let inode = root.dir.open_file(path).ok()?.version().ok()?;
+            condition = FileCondition::Watched { changed_ns: inode.changed_ns };
+        }
+        if let Some(unchanged) = known.filter(|file| file.condition == condition) {
             return Some(unchanged.digest);
         }
 
         // After a read error, the next search tries again, because the cause may be gone by then.
         let digest = root.dir.digest(path, found.len, self.is_needed).ok()?;
-        let named_after = path.file_name().and_then(|name| name.to_str()?.parse::<Digest>().ok());
-        let is_suspect = known.is_some() || named_after.is_some_and(|name| name != digest);
-        let condition = if is_suspect { watched } else { FileCondition::Sound };
+        if known.is_none() && named_after == Some(digest) {
+            condition = FileCondition::Sound;
+        }
         self.known.lock().insert(full.into(), version(found), digest, condition);
         Some(digest)
     }
