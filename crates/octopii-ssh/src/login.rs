@@ -7,6 +7,8 @@ pub(super) mod completion;
 mod installer;
 mod queue;
 pub(super) mod silence;
+#[cfg(test)]
+mod tests;
 
 use std::convert::Infallible;
 use std::ffi::OsString;
