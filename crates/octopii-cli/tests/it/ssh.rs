@@ -20,12 +20,14 @@ mod overlap;
 mod processors;
 mod program;
 mod progress_events;
+mod pulling;
 mod resuming;
 mod rsync;
 mod several_hosts;
 mod starting;
 mod stopping;
 mod telling;
+mod uploading;
 
 use std::ffi::OsStr;
 use std::fs;
@@ -312,59 +314,6 @@ fn each_obstacle_gets_one_line() {
 }
 
 #[test]
-fn a_host_without_a_suitable_octopii_gets_this_one_once() {
-    let scene = Scene::for_plain_upload(&["web1", "arm"]);
-    scene.put_program("bin/octopii", "echo 'octopii 9.9.9'; cat");
-    failed(&scene.run(&["send", "site", "web1:", "--no-upload"]), 1, "install Octopii");
-    assert!(!scene.path("hosts/web1/.cache").exists());
-    scene.put("hosts/arm/profile", "PATH=$HOME:$PATH");
-    scene.put_program("hosts/arm/uname", "echo Darwin arm64");
-    failed(
-        &scene.run(&["send", "site", "arm:"]),
-        1,
-        "does not run on Darwin arm64: install Octopii",
-    );
-
-    let upload = objects(&scene.run(&["send", "site", "web1:new", "--json"])).remove(0);
-    assert_eq!(upload["event"], "upload");
-    let cache = scene.path("hosts/web1/.cache/octopii");
-    let names: Vec<_> = cache.read_dir().unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    assert_eq!(names, [upload["sha256"].as_str().unwrap()]);
-    let mode = |path: PathBuf| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    assert_eq!(
-        (mode(cache), mode(scene.path("hosts/web1/new"))),
-        (0o700, mode(scene.path("site")))
-    );
-    assert!(!succeeded(&scene.run(&["send", "site", "web1:again"])).contains("upload"));
-    assert_eq!(scene.text("hosts/web1/again/site/index.html"), "index");
-}
-
-#[test]
-fn an_upload_that_does_not_fit_is_repeated_in_the_next_place() {
-    let scene = Scene::for_upload(&["web1"]);
-    scene.put("hosts/web1/profile", "mkdir tmp; export TMPDIR=$PWD/tmp");
-    // The first place fails in the middle of the upload.
-    scene.put_program(
-        "bin/cat",
-        "[ -e full ] && exec /bin/cat; : >full; dd count=1 status=none; exit 1",
-    );
-    scene.put_program("bin/head", "echo write >>writes; exec /usr/bin/head \"$@\"");
-    succeeded(&scene.run(&["send", "site", "web1:"]));
-    assert_eq!(scene.text("hosts/web1/writes"), "write\nwrite\n", "one for each place");
-    assert_eq!(scene.path("hosts/web1/.cache/octopii").read_dir().unwrap().count(), 0);
-}
-
-#[test]
-fn a_damaged_upload_is_not_kept() {
-    // The checksum of gzip would find the damage first.
-    let scene = Scene::for_plain_upload(&["web1"]);
-    // The last bytes of a program describe its sections, so it still runs.
-    scene.put_program("bin/head", "dd bs=64k count=$(($2 - 1)) iflag=count_bytes,fullblock status=none; printf x; dd bs=1 count=1 of=/dev/null status=none");
-    failed(&scene.run(&["send", "site", "web1:"]), 1, "the uploaded file is damaged");
-    assert_eq!(scene.path("hosts/web1/.cache/octopii").read_dir().unwrap().count(), 0);
-}
-
-#[test]
 fn hosts_relay_and_a_failed_one_does_not_stop_the_others() {
     let hosts = ["a@127.0.0.1", "b@127.0.0.1", "web3"];
     let (scene, content) = (Scene::new(&hosts), noise(9 << 20));
@@ -422,54 +371,6 @@ fn streams_arrive_only_if_they_are_complete() {
 }
 
 #[test]
-fn a_pull_updates_the_same_directory_and_ls_lists() {
-    for host in [WITH_UDP, "web1"] {
-        let scene = Scene::new(&[host]);
-        for content in ["first", "the second"] {
-            scene.put(format!("hosts/{host}/etc/conf"), content);
-            for (destination, copy) in [("backups/", "backups/etc/conf"), ("copy", "copy/conf")] {
-                succeeded(&scene.run(&["get", &format!("{host}:etc"), destination]));
-                assert_eq!(scene.text(copy), content);
-            }
-        }
-        let listed = objects(&scene.run(&["ls", &format!("{host}:"), "--json"]));
-        assert!(listed.iter().all(|entry| entry["name"].is_string()), "{listed:?}");
-        assert!(listed.iter().any(|entry| entry["name"] == "etc"), "{listed:?}");
-    }
-}
-
-#[test]
-fn a_pulled_file_replaces_its_copy_or_goes_to_a_pipe() {
-    let scene = Scene::new(&["vault"]);
-    let name = OsStr::from_bytes(b"it's $(x) \\xff \xff");
-    let from = [b"vault:~/dumps/", name.as_bytes()].concat();
-    for content in ["first", "the second"] {
-        scene.put(Path::new("hosts/vault/dumps").join(name), content);
-        succeeded(&scene.command(&["get"]).arg(OsStr::from_bytes(&from)).output().unwrap());
-        assert_eq!(scene.text(name), content);
-        let piped =
-            scene.command(&["get"]).arg(OsStr::from_bytes(&from)).arg("-").output().unwrap();
-        assert_eq!(succeeded(&piped), content);
-    }
-}
-
-#[test]
-fn a_pull_changes_an_existing_directory_only_if_it_asks_for_a_directory() {
-    let scene = Scene::new(&["web1"]);
-    scene.put("hosts/web1/notes/index.html", "from the host");
-    // The user may expect a file, and `site` as its place.
-    succeeded(&scene.run(&["get", "web1:notes", "site"]));
-    assert_eq!(scene.text("site/index.html"), "index");
-    succeeded(&scene.run(&["get", "web1:notes/", "site"]));
-    assert_eq!(
-        (scene.text("site/index.html"), scene.text("site/css/main.css")),
-        ("from the host".into(), "css".into())
-    );
-    succeeded(&scene.run(&["get", "--delete", "web1:notes/", "site"]));
-    assert!(!scene.path("site/css").exists());
-}
-
-#[test]
 fn archives_need_no_consent_at_the_host() {
     let scene = Scene::new(&["web1"]);
     symlink("/outside", scene.path("site/link")).unwrap();
@@ -488,32 +389,6 @@ fn archives_need_no_consent_at_the_host() {
             0o4755
         );
     }
-}
-
-#[test]
-fn a_watching_pull_survives_a_lost_login() {
-    let scene = Scene::new(&["web1"]);
-    scene.put("hosts/web1/logs/today", "first");
-    let _watching =
-        Running::spawn(&mut scene.command(&["get", "--watch", "--retries", "0", "web1:logs"]));
-    eventually_blocking("the directory arrives", || scene.text("logs/today") == "first");
-    scene.end_login("web1");
-    eventually_blocking("the next login", || scene.logins("web1").len() > 1);
-    scene.put("hosts/web1/logs/today", "the second");
-    eventually_blocking("the change arrives", || scene.text("logs/today") == "the second");
-}
-
-/// The home directory of a host can have any name, such as `site`.
-#[test]
-fn a_host_does_not_choose_the_name_of_a_pull() {
-    let scene = Scene::new(&["site"]);
-    scene.put("hosts/site/index.html", "from the host");
-    for source in ["site:", "site:~", "site:."] {
-        failed(&scene.run(&["get", "--delete", source]), 1, "--as");
-    }
-    succeeded(&scene.run(&["get", "site:", "--as", "copy"]));
-    assert_eq!(scene.text("copy/index.html"), "from the host");
-    assert_eq!(scene.text("site/index.html"), "index");
 }
 
 #[test]
@@ -570,28 +445,6 @@ fn the_output_names_a_host_and_not_its_internal_address() {
             "{printed}"
         );
     }
-}
-
-#[test]
-fn without_a_cache_the_upload_is_private_and_temporary() {
-    let scene = Scene::for_plain_upload(&["web1"]);
-    scene.put("hosts/web1/.cache", "no directory");
-    scene.put("hosts/web1/profile", "mkdir tmp; export TMPDIR=$PWD/tmp");
-    // The script counts the bytes of the upload.
-    scene.put_program("bin/wc", "ls -l tmp >seen; exec /usr/bin/wc \"$@\"");
-    let mut watching = Running::spawn(&mut scene.command(&["send", "--watch", "site", "web1:"]));
-    while watching.line()["in_step"] != true {}
-    assert_eq!(scene.text("hosts/web1/site/index.html"), "index");
-    assert!(
-        scene.text("hosts/web1/seen").contains("drwx------"),
-        "{}",
-        scene.text("hosts/web1/seen")
-    );
-    assert_eq!(
-        scene.path("hosts/web1/tmp").read_dir().unwrap().count(),
-        0,
-        "a kill would leave the program"
-    );
 }
 
 #[test]
