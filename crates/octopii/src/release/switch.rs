@@ -194,8 +194,8 @@ impl Releases {
         Ok(self.roll_back(name, SwitchOptions::default()).await?.version)
     }
 
-    /// Like [`undo`](Self::undo), but the followers cancel a hook that still runs for another
-    /// version.
+    /// Like [`undo`](Self::undo), but the followers [cancel](SwitchOptions::interrupt) a hook that
+    /// still runs.
     pub async fn undo_and_interrupt(&self, name: &str) -> Result<u64, Status> {
         Ok(self.roll_back(name, SwitchOptions::default().interrupt()).await?.version)
     }

@@ -85,9 +85,12 @@ impl FollowerOrders {
 
     /// Returns whether an order ends the command for `version` that began at the revision `known`.
     /// An order for that same version spares the command, unless the link has left it before, at
-    /// the revision `outdated_at`.
+    /// the revision `outdated_at`. A rollback to that version always spares it.
     pub(super) fn interrupts(&self, version: u64, known: u64, outdated_at: Option<u64>) -> bool {
         let is_wanted = self.rolled_out().or(self.record.head) == Some(version);
+        if is_wanted && self.is_taken_back() {
+            return false;
+        }
         let since = if is_wanted { outdated_at } else { Some(known) };
         since.is_some_and(|since| self.ledger.interrupted > since)
     }
@@ -101,13 +104,17 @@ impl FollowerOrders {
             .map(|rollout| rollout.state)
     }
 
-    /// Returns whether the latest rollout is being rolled back to `version`, or has been.
-    pub(super) fn rolls_back_to(&self, version: u64) -> bool {
-        let ReleaseLedger { rollout, tracking, .. } = &self.ledger;
-        let state = rollout.as_ref().map(|rollout| rollout.state);
+    /// Returns whether the latest rollout is being rolled back, or has been.
+    fn is_taken_back(&self) -> bool {
+        let state = self.ledger.rollout.as_ref().map(|rollout| rollout.state);
         let has_ended = matches!(state, Some(RolloutState::Undone | RolloutState::Cancelled));
-        let is_target = tracking.before == Some(version) && self.record.head == Some(version);
-        is_target && (has_ended || tracking.rollback.is_some())
+        has_ended || self.ledger.tracking.rollback.is_some()
+    }
+
+    /// Returns whether that rollback leads to `version`.
+    pub(super) fn rolls_back_to(&self, version: u64) -> bool {
+        let before = self.ledger.tracking.before;
+        self.is_taken_back() && before == Some(version) && self.record.head == Some(version)
     }
 
     /// Returns whether the end of a rollout has set the head. Its followers have switched already.
@@ -137,8 +144,8 @@ impl FollowerOrders {
 mod tests {
     use super::*;
 
-    #[test]
-    fn withdrawn_version_gets_no_command_during_the_rollout_of_its_fix() {
+    /// Returns the orders during or after the rollout of version 3 over version 1.
+    fn with_rollout(state: RolloutState) -> FollowerOrders {
         let mut orders = FollowerOrders::default();
         orders.record.head = Some(1);
         orders.ledger.rollout = Some(RolloutRecord {
@@ -146,11 +153,26 @@ mod tests {
             version: 3,
             places: 1,
             undoes_on_failure: false,
-            state: RolloutState::Running,
+            state,
             turns: [].into(),
             reason: None,
             ended: 0,
         });
+        orders
+    }
+
+    #[test]
+    fn rollback_spares_an_outdated_command_of_the_version_that_stays() {
+        for state in [RolloutState::Cancelled, RolloutState::Undone] {
+            let mut orders = with_rollout(state);
+            orders.ledger.interrupted = 4;
+            assert_eq!([1, 3].map(|version| orders.interrupts(version, 1, Some(2))), [false, true]);
+        }
+    }
+
+    #[test]
+    fn withdrawn_version_gets_no_command_during_the_rollout_of_its_fix() {
+        let orders = with_rollout(RolloutState::Running);
         assert_eq!([1, 2, 3].map(|version| orders.permits_command(version)), [true, false, false]);
     }
 }
