@@ -195,7 +195,7 @@ impl Releases {
     }
 
     /// Like [`undo`](Self::undo), but the followers [cancel](SwitchOptions::interrupt) a hook that
-    /// still runs.
+    /// still runs. If the call ends a rollout, they spare a hook for the version that stays.
     pub async fn undo_and_interrupt(&self, name: &str) -> Result<u64, Status> {
         Ok(self.roll_back(name, SwitchOptions::default().interrupt()).await?.version)
     }

@@ -85,10 +85,12 @@ impl FollowerOrders {
 
     /// Returns whether an order ends the command for `version` that began at the revision `known`.
     /// An order for that same version spares the command, unless the link has left it before, at
-    /// the revision `outdated_at`. A rollback to that version always spares it.
+    /// the revision `outdated_at`. A rollback to that version always spares it, even if a restore
+    /// has turned it into a halted rollout.
     pub(super) fn interrupts(&self, version: u64, known: u64, outdated_at: Option<u64>) -> bool {
         let is_wanted = self.rolled_out().or(self.record.head) == Some(version);
-        if is_wanted && self.is_taken_back() {
+        let is_halted = self.rollout().is_some_and(|it| it.state == RolloutState::Halted);
+        if is_wanted && (self.is_taken_back() || is_halted) {
             return false;
         }
         let since = if is_wanted { outdated_at } else { Some(known) };
@@ -168,6 +170,13 @@ mod tests {
             orders.ledger.interrupted = 4;
             assert_eq!([1, 3].map(|version| orders.interrupts(version, 1, Some(2))), [false, true]);
         }
+    }
+
+    #[test]
+    fn restore_during_a_rollback_stops_no_command_of_its_version() {
+        let mut orders = with_rollout(RolloutState::Halted);
+        orders.ledger.interrupted = 4;
+        assert!(!orders.interrupts(3, 1, Some(2)));
     }
 
     #[test]
