@@ -75,6 +75,11 @@ impl Failure {
         Self { code: code as u8, ..Self::failed(format!("the command failed ({status})")) }
     }
 
+    /// Replaces the exit code of the kind.
+    pub(crate) fn with_code(self, code: u8) -> Self {
+        Self { code, ..self }
+    }
+
     /// Names the peer of a failed transfer `host`. Over ssh, the user has never seen its address.
     pub(crate) fn naming(self, host: &str) -> Self {
         match self.cause.as_deref().and_then(|cause| send::name_host(cause, host)) {

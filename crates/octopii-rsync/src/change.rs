@@ -33,11 +33,12 @@ pub(crate) enum Change {
     Error(String),
     /// The last event of a transfer.
     Totals(Totals),
-    /// The line about an entry of a class that the options do not copy. Between machines, it is a
-    /// [`Notice`](Self::Notice).
-    #[serde(skip)]
+    /// The line about an entry of a class that the options do not copy.
     NotCopied(String),
 }
+
+/// Start of the line of [`Change::NotCopied`].
+pub(crate) const NOT_COPIED: &str = "skipping non-regular file";
 
 /// One line of `-i`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

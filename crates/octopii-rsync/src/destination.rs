@@ -57,9 +57,6 @@ use super::selection::scope::TransferScope;
 /// The `meta` of a transfer that precedes the copy, and stores nothing. See [`TransferPass`].
 pub(super) const FIRST_PASS: &[u8] = b"prelude";
 
-/// The name of such a transfer if it lists all files. Version 0.1.3 ignores the name.
-pub(super) const FULL_SCAN: &str = "rsync-all";
-
 /// Receives the transfers of one run into a directory.
 pub(super) struct Destination {
     rules: Arc<MetadataRules>,
@@ -189,7 +186,7 @@ impl Destination {
         state.real_dir = real;
         state.pass = TransferPass::of(offer, options);
         if state.pass != TransferPass::Copy {
-            state.multi_link_files = MultiLinkFiles::begin_scan(offer.name == Path::new(FULL_SCAN));
+            state.multi_link_files = MultiLinkFiles::default();
         }
 
         let mut to = TreeDestination::new(opened, "destination");

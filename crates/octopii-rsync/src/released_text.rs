@@ -1,12 +1,9 @@
 //! Recognizes sentences of peers, where the released formats have no code. No other module reads
 //! their messages.
 //!
-//! Receivers and hosts of all versions send these causes only as text.
+//! Senders and receivers of directories report these causes only as text.
 
 use octopii::internal::{MIXED, OWN_COPY, RESERVED};
-
-/// Start of a host's notice about an entry of a class that the options do not copy.
-pub(crate) const NOT_COPIED: &str = "skipping non-regular file";
 
 /// The error of the operating system behind a message.
 pub(crate) enum SystemError<'a> {
@@ -32,10 +29,6 @@ pub(crate) fn is_mixed_copy(message: &str) -> bool {
 /// Returns whether an entry was left out, because it is the destination or has a reserved name.
 pub(crate) fn is_left_out(message: &str) -> bool {
     message.starts_with(OWN_COPY) || message.starts_with(RESERVED)
-}
-
-pub(crate) fn is_not_copied(notice: &str) -> bool {
-    notice.starts_with(NOT_COPIED)
 }
 
 /// Removes the advice of `send` to add `--allow-changing`, which is always on here.

@@ -16,7 +16,6 @@ pub(super) use self::receiver::ReceivingEnd;
 pub(super) use self::sender::SendingEnd;
 use super::change::{Change, ChangeCallback, Progress};
 use super::error::ExitCode;
-use super::released_text::{is_mixed_copy, is_not_copied};
 
 /// Purpose of a transfer that gives its only file the name of the destination.
 const ONE_FILE: &str = "file";
@@ -41,32 +40,8 @@ pub(super) enum Event {
     Failed(ExitCode, String),
     /// The last event, with the numbers of content bytes that were sent.
     End(u64),
-    /// A file was stored although it has changed while it was read. Between machines, this has its
-    /// [released form](Self::into_released).
-    #[serde(skip)]
+    /// A file was stored although it has changed while it was read.
     InUse(String),
-}
-
-impl Event {
-    /// Returns the event in a form that commands of all versions can decode.
-    pub(super) fn into_released(self) -> Self {
-        match self {
-            Self::InUse(why) => Self::Failed(ExitCode::PARTIAL, why),
-            Self::Change(Change::NotCopied(line)) => Self::Change(Change::Notice(line)),
-            other => other,
-        }
-    }
-
-    /// Reverses [`into_released`](Self::into_released), for an event from a host of any version.
-    pub(super) fn restored(self) -> Self {
-        match self {
-            Self::Failed(ExitCode::PARTIAL, why) if is_mixed_copy(&why) => Self::InUse(why),
-            Self::Change(Change::Notice(line)) if is_not_copied(&line) => {
-                Self::Change(Change::NotCopied(line))
-            }
-            other => other,
-        }
-    }
 }
 
 /// Gets the events. It can block.

@@ -116,7 +116,7 @@ impl From<ssh::Error> for Error {
             ssh::ErrorKind::Unreachable => ErrorKind::Unreachable,
             ssh::ErrorKind::TimedOut => ErrorKind::Unknown,
             ssh::ErrorKind::Stopped => ErrorKind::Stopped,
-            ssh::ErrorKind::MissingPath | ssh::ErrorKind::Failed => ErrorKind::Failed,
+            ssh::ErrorKind::Failed => ErrorKind::Failed,
         };
         Self::new(kind, error)
     }

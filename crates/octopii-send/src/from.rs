@@ -182,9 +182,11 @@ impl<P: SourcePlanner> DelegatedRun<'_, P> {
                 SourceHostReport::Begun { served, kept } => {
                     reached = Some(served);
                     self.finished.truncate(kept);
-                    let kept = kept.min(items.len());
-                    self.has_advanced |= kept > self.furthest;
-                    self.furthest = self.furthest.max(kept);
+                }
+                SourceHostReport::Ahead(passed) => {
+                    let passed = passed.min(items.len());
+                    self.has_advanced |= passed > self.furthest;
+                    self.furthest = self.furthest.max(passed);
                 }
                 SourceHostReport::Bars(states) if states.len() <= peers => {
                     observer.on_event(Event::RelayedBars(&states));

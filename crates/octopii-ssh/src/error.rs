@@ -23,8 +23,6 @@ pub enum ErrorKind {
     Unreachable,
     /// The host has not answered within the user's time limit.
     TimedOut,
-    /// The path does not exist on the host.
-    MissingPath,
     /// A signal has stopped the command.
     Stopped,
     /// Any other cause.

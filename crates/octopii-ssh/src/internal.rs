@@ -20,7 +20,8 @@ pub use crate::paths::address::HostPath;
 pub use crate::private_dir::private_dir;
 pub use crate::protocol::channel::{BoxedReader, BoxedWriter};
 pub use crate::protocol::message::{
-    CopiedLinks, LONGEST_OUTAGE, REMOTE_OUTPUT, ReceivePermissions, SILENCE, Task, WARNING,
+    CopiedLinks, LONGEST_OUTAGE, OTHER_VERSION_EXIT, REMOTE_OUTPUT, ReceivePermissions, SILENCE,
+    Task, WARNING,
 };
 pub use crate::protocol::permits::{Permit, Permits, PortableExclude};
 pub use crate::protocol::streams::{read_value, write_value};
@@ -47,5 +48,7 @@ pub mod paths {
 pub mod remote {
     //! The side on the host.
 
-    pub use crate::remote::{AfterSwitch, JobHandler, RemoteSide, probe, remove_upload, serve};
+    pub use crate::remote::{
+        AfterSwitch, JobHandler, RemoteSide, check_version, probe, remove_upload, serve,
+    };
 }

@@ -1,8 +1,8 @@
 //! Transfers to and from hosts that ssh reaches.
 //!
-//! The command logs in to each host and starts `octopii remote` there, after an upload if
-//! necessary. It gives that *remote side* a certificate and one task. Both sides then run an
-//! ordinary node. Their datagrams begin in frames on the ssh connection, and move to UDP if it
+//! The command logs in to each host and starts its own version of `octopii remote` there, after an
+//! upload if necessary. It gives that *remote side* a certificate and one task. Both sides then run
+//! an ordinary node. Their datagrams begin in frames on the ssh connection, and move to UDP if it
 //! works.
 //!
 //! The host listens and the command dials, because laptops are behind NAT. Hosts can relay to each
@@ -18,7 +18,6 @@
 
 #![expect(clippy::disallowed_methods, reason = "a simulated host has real files")]
 
-mod compat;
 mod delegation;
 mod error;
 mod event;

@@ -42,11 +42,10 @@ use super::machine::login::{
 use super::machine::questions::has_terminal;
 use super::machine::ssh::is_openssh;
 use super::node::tunnel::Tunnel;
-use super::paths::address::{HostPath, names_file};
+use super::paths::address::HostPath;
 use super::protocol::channel::{SshChannel, unexpected};
-use super::protocol::message::{Message, PORT_WAIT, Request, Started, Task};
+use super::protocol::message::{Message, PORT_WAIT, Request, Started, Task, VERSION};
 use super::protocol::transport::Transport;
-use super::released_text::is_missing_path;
 use super::upload::binary::own_digest;
 
 /// Time limit for each answer of a host after its login.
@@ -90,7 +89,7 @@ pub struct SessionPlan {
     pub launch: LaunchMethod,
     /// The command that logs in, as a line of the shell.
     pub program: OsString,
-    /// Whether a host without a suitable Octopii gets this one.
+    /// Whether a host without this version of Octopii gets it.
     pub may_upload: bool,
     /// Longest silence of a host before its remote side runs. A question to the user is no silence.
     pub timeout: LoginTimeout,
@@ -117,7 +116,6 @@ pub(super) struct LoginManager {
     options: LoginOptions,
     transport: Transport,
     launch: LaunchMethod,
-    task: Task,
     /// The command for the login shell.
     command: OnceCell<String>,
     timeout: LoginTimeout,
@@ -182,7 +180,6 @@ impl LoginManager {
             options,
             transport: hosts.transport,
             launch: hosts.launch.clone(),
-            task: hosts.task,
             command: OnceCell::new(),
             timeout: hosts.timeout,
             upload_retries: hosts.retries.min(MAX_UPLOAD_RETRIES),
@@ -197,33 +194,16 @@ impl LoginManager {
         }
     }
 
-    /// Starts the remote side on `host` with `request`, and opens the `tunnel`. Needs one ssh
-    /// connection. Version 0.1.1 can need a further one.
+    /// Starts the remote side on `host` with `request`, and opens the `tunnel`.
     pub(super) async fn start(
         &self,
         host: &HostPath,
         request: &Request,
         tunnel: &mut Tunnel,
     ) -> Result<Login, Error> {
-        let is_full_path =
-            request.file.as_ref().is_some_and(|(name, _)| names_file(&request.path, name));
-        if is_full_path {
-            return self.start_for_file_path(host, request, tunnel).await;
-        }
-
-        self.request(host, request.clone(), tunnel).await
-    }
-
-    /// Starts the remote side with exactly this `request`.
-    pub(super) async fn request(
-        &self,
-        host: &HostPath,
-        request: Request,
-        tunnel: &mut Tunnel,
-    ) -> Result<Login, Error> {
         let idle = self.reach(host).await?;
         let first_frames = tunnel.open().await;
-        self.ask(host, idle, request, &first_frames).await
+        self.ask(host, idle, request.clone(), &first_frames).await
     }
 
     /// Logs in to `host`, and starts the remote side there. Repeats an upload that has lost its
@@ -279,7 +259,7 @@ impl LoginManager {
     ) -> Result<Login, Error> {
         let login = host.login();
         let IdleLogin { process, mut channel, settings } = idle;
-        let number = Some(self.requests.fetch_add(1, Relaxed));
+        let number = self.requests.fetch_add(1, Relaxed);
         let request = Request { proxied: !settings.is_direct, login: number, ..request };
         let asked_at = Instant::now();
         let answer = tokio::select! {
@@ -295,7 +275,7 @@ impl LoginManager {
             Ok(Message::Failed(reason)) => {
                 drop(channel);
                 process.end().await;
-                return Err(refusal(&login, &reason));
+                return Err(Error::failed(format!("{login}: {reason}")));
             }
             Ok(_) => unexpected(),
             Err(error) => error,
@@ -341,7 +321,7 @@ impl LoginManager {
                 LaunchMethod::Program(_) => None,
                 _ => self.executor.blocking(own_digest).await.ok(),
             };
-            bootstrap::command(&self.launch, self.task, self.transport, digest)
+            bootstrap::command(&self.launch, self.transport, digest)
         };
         self.command.get_or_init(preparing).await
     }
@@ -520,6 +500,10 @@ impl LoginManager {
                 "cannot log in to {login}: {}; its question has waited too long for the terminal, so repeat the command",
                 reason.trim_end_matches('.')
             )),
+            // The script would have passed over that program.
+            _ if exit.has_other_version() => Error::failed(format!(
+                "--rsync-path names another version of Octopii on {login}: install Octopii {VERSION} there, or end --rsync-path with the word `rsync`, which uploads it"
+            )),
             // The codes of a shell that cannot run a program.
             Some(126 | 127) => Error::failed(format!(
                 "cannot log in to {login}: {reason}; install ssh, or name another command with -e"
@@ -574,9 +558,8 @@ fn explain_start(error: &io::Error) -> Error {
 
 fn advise_installing(login: &str, why: &str) -> String {
     format!(
-        "{login} has no suitable Octopii, and {why}: install Octopii {} there, in the PATH or in \
-         ~/.local/bin",
-        env!("CARGO_PKG_VERSION")
+        "{login} has no suitable Octopii, and {why}: install Octopii {VERSION} there, in the PATH \
+         or in ~/.local/bin"
     )
 }
 
@@ -584,10 +567,4 @@ async fn show_messages_if_slow(process: &dyn LoginProcess) -> Infallible {
     sleep(SHOW_MESSAGES).await;
     process.show_messages(true);
     std::future::pending().await
-}
-
-/// Returns the error for a remote side that cannot do its task.
-fn refusal(login: &str, reason: &str) -> Error {
-    let kind = if is_missing_path(reason) { ErrorKind::MissingPath } else { ErrorKind::Failed };
-    Error::new(kind, format!("{login}: {reason}"))
 }

@@ -1,6 +1,5 @@
 //! What the command and its remote side exchange. `formats/ssh.md` describes the bytes.
 
-pub(super) mod capabilities;
 pub(super) mod channel;
 pub(super) mod message;
 pub(super) mod permits;

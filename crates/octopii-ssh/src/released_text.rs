@@ -1,9 +1,10 @@
-//! Recognizes sentences of hosts, where the released protocol has no code, and those of ssh and
-//! of shells. No other module reads their messages.
+//! Recognizes sentences of ssh, of shells and of Octopii 0.1, which have no code. No other module
+//! reads their messages.
 
-/// Returns whether a host of ssh has failed because a path does not exist.
-pub(crate) fn is_missing_path(message: &str) -> bool {
-    message.ends_with("(os error 2)")
+/// Returns whether Octopii 0.1 has refused to be a remote side. It expects a number in the place of
+/// the version, and exits as after any mistake in its arguments.
+pub(crate) fn is_refused_version(messages: &str) -> bool {
+    messages.contains("for '<PROTOCOL>'")
 }
 
 /// Returns whether OpenSSH reports that the server has refused the user, or the user the server.

@@ -24,21 +24,18 @@ use octopii::internal::pipe::Pipe;
 use octopii::internal::{DatagramPath, direct, sweep_after_success};
 use octopii::network::Tunnels;
 use octopii::transfer::{Digest, display_path};
-use octopii::{NodeId, OctopiiNode, OctopiiRuntime};
+use octopii::{OctopiiNode, OctopiiRuntime};
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::task::JoinSet;
 
 pub use self::jobs::{AfterSwitch, JobHandler};
 use self::probes::HolePuncher;
-use super::compat::pad;
 use super::error::Error;
 use super::machine::real::this_machine;
 use super::machine::{Machine, Superseded};
 use super::protocol::channel::{BoxedReader, BoxedWriter, SshChannel, enlarge, queue, unexpected};
-use super::protocol::message::{
-    DELEGATION_PROTOCOL, MARKER, Message, PROTOCOL, Pong, Request, SILENCE, Sending, Started, Task,
-};
+use super::protocol::message::{MARKER, Message, Pong, Request, SILENCE, Started, Task, VERSION};
 use super::signals::{StopSignal, watchdog};
 use super::upload::binary::{measure, open_own_binary};
 
@@ -63,24 +60,32 @@ pub fn remove_upload(file: &Path) {
     }
 }
 
-/// Confirms `protocol` to the script. With a digest, first checks and syncs the uploaded `file`,
-/// or else this program.
-pub fn probe(protocol: u32, sha256: Option<Digest>, file: Option<&Path>) -> Result<(), Error> {
-    check_protocol(protocol)?;
+/// Fails unless the command that has logged in has the version of this program.
+pub fn check_version(of_command: &str) -> Result<(), Error> {
+    if of_command != VERSION {
+        return Err(Error::failed(format!(
+            "this host has Octopii {VERSION}, and the command has another version: use the same \
+             version on both machines"
+        )));
+    }
+    Ok(())
+}
+
+/// Tells the script the version. With a digest, first checks and syncs the uploaded `file`, or else
+/// this program.
+pub fn probe(sha256: Option<Digest>, file: Option<&Path>) -> Result<(), Error> {
     if let Some(expected) = sha256 {
         verify_upload(file, expected).map_err(Error::failed)?;
     }
-    writeln!(io::stdout(), "{MARKER} {protocol}").map_err(Error::failed)
+    writeln!(io::stdout(), "{MARKER} {VERSION}").map_err(Error::failed)
 }
 
-/// Serves a command that speaks `protocol` on standard input and output, until it closes them.
+/// Serves a command on standard input and output, until it closes them.
 pub fn serve<'a>(
     runtime: &'a OctopiiRuntime,
-    protocol: u32,
     jobs: &'a dyn JobHandler,
 ) -> LocalBoxFuture<'a, Result<(), Error>> {
     Box::pin(async move {
-        check_protocol(protocol)?;
         let stop = StopSignal::listen()?.or_hangup()?;
         let stdin = take_stream(io::stdin()).and_then(Receiver::from_owned_fd_unchecked);
         let stdout = take_stream(io::stdout()).and_then(Sender::from_owned_fd_unchecked);
@@ -157,16 +162,6 @@ async fn refuse(mut channel: SshChannel, error: &Error) -> Result<(), Error> {
     channel.send(&Message::Failed(error.to_string()), &[]).await.map_err(Error::failed)
 }
 
-fn check_protocol(protocol: u32) -> Result<(), Error> {
-    if !(PROTOCOL..=DELEGATION_PROTOCOL).contains(&protocol) {
-        return Err(Error::failed(format!(
-            "Octopii on the remote host supports only versions {PROTOCOL} to {DELEGATION_PROTOCOL} \
-             of its protocol over ssh: run the same version of Octopii on both sides"
-        )));
-    }
-    Ok(())
-}
-
 /// The way to the command, and the two requests that end it early.
 struct HostLogin {
     channel: SshChannel,
@@ -214,13 +209,12 @@ async fn attend(
     pipe.restart();
     queue(&pipe, &Message::Started(started))?;
 
-    let silence = request.silence();
+    let silence = request.silence;
     let mut responder = MessageResponder {
         node: node.clone(),
         tunnels,
         pipe: Arc::clone(&pipe),
         command,
-        command_id: request.client,
         hole_puncher,
         probes_seen,
     };
@@ -241,7 +235,7 @@ async fn attend(
 
     // `octopii rsync` cleans up in each directory that it has finished.
     if ended.is_ok() && !matches!(request.task, Task::Rsync) {
-        // An older command does not say how much it sends.
+        // A task without items has succeeded only if something has arrived.
         sweep_after_success(node, request.items.max(1)).await;
     }
     ended
@@ -254,7 +248,6 @@ struct MessageResponder {
     pipe: Arc<Pipe>,
     /// The address of the command's tunnel.
     command: SocketAddr,
-    command_id: NodeId,
     hole_puncher: Option<HolePuncher>,
     /// Number of probes in the current test of UDP.
     probes_seen: Arc<AtomicUsize>,
@@ -267,12 +260,10 @@ impl MessageResponder {
                 let pong = Pong {
                     number,
                     has_received_udp: self.tunnels.has_received_udp(),
-                    sending: Some(Sending::measure(&self.node, self.command_id)),
-                    sent: Some(self.tunnels.sent_totals(self.command)),
+                    sent: self.tunnels.sent_totals(self.command),
                 };
                 queue(&self.pipe, &Message::Pong(pong))?;
             }
-            Message::Pad(len) => pad(&self.pipe, len)?,
             Message::Knock(port) => {
                 if let Some(hole_puncher) = &mut self.hole_puncher {
                     hole_puncher.knock(port);

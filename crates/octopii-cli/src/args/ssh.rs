@@ -18,8 +18,8 @@ pub(crate) struct SshArgs {
     /// ~/.ssh/deploy_key'` selects a port and an ssh identity file (private key)
     #[arg(short = 'e', long, value_name = "COMMAND", env = "OCTOPII_SSH", default_value = "ssh", help_heading = SSH)]
     pub(crate) rsh: OsString,
-    /// Fail if the host has no compatible version of Octopii. By default, the octopii binary is
-    /// uploaded to such a host
+    /// Fail unless the host has this version of Octopii. By default, the octopii binary is
+    /// uploaded to a host that lacks it
     #[arg(long, help_heading = SSH)]
     pub(crate) no_upload: bool,
     /// UDP port on which each ssh host listens for the data connection. Set it if the host's
@@ -47,9 +47,9 @@ pub(super) fn transport_among(words: &'static [&str]) -> impl TypedValueParser<V
 
 #[derive(Debug, Args)]
 pub(crate) struct RemoteArgs {
-    /// Protocol of the command that has logged in
-    pub(crate) protocol: u32,
-    /// Only confirm the protocol
+    /// Version of the command that has logged in
+    pub(crate) command_version: String,
+    /// Only confirm that this program has that version
     #[arg(long)]
     pub(crate) probe: bool,
     /// With --probe: fail unless this program has this SHA-256

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use octopii::{NodeBuilder, OctopiiNode};
 use octopii_rsync::internal as rsync;
 use octopii_ssh::internal::remote::{self, AfterSwitch, JobHandler};
-use octopii_ssh::internal::{Delegation, REMOTE_OUTPUT};
+use octopii_ssh::internal::{Delegation, OTHER_VERSION_EXIT, REMOTE_OUTPUT};
 use tokio::io::DuplexStream;
 
 use crate::args::RemoteArgs;
@@ -27,10 +27,13 @@ pub(crate) async fn run(
         remote::remove_upload(file);
     }
 
+    remote::check_version(&args.command_version)
+        .map_err(|error| Failure::from(error).with_code(OTHER_VERSION_EXIT))?;
+
     if args.probe {
-        remote::probe(args.protocol, args.sha256, args.file.as_deref())?;
+        remote::probe(args.sha256, args.file.as_deref())?;
     } else {
-        remote::serve(&cx.runtime, args.protocol, &HostJobs { send }).await?;
+        remote::serve(&cx.runtime, &HostJobs { send }).await?;
     }
     Ok(())
 }

@@ -28,6 +28,7 @@ mod starting;
 mod stopping;
 mod telling;
 mod uploading;
+mod versions;
 
 use std::ffi::OsStr;
 use std::fs;

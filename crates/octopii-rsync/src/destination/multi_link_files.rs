@@ -18,9 +18,7 @@ const MAX_FILES: usize = 1 << 20;
 #[derive(Debug, Default)]
 pub(super) struct MultiLinkFiles {
     by_id: BTreeMap<FileId, ListedNames>,
-    /// Whether the scan lists all files. That of version 0.1.3 lists only those with several names
-    /// at the source.
-    is_full_scan: bool,
+    /// Whether the scan is complete. With `--inplace`, it lists all files.
     has_ended: bool,
 }
 
@@ -34,10 +32,6 @@ struct ListedNames {
 }
 
 impl MultiLinkFiles {
-    pub(super) fn begin_scan(is_full_scan: bool) -> Self {
-        Self { is_full_scan, ..Self::default() }
-    }
-
     /// Notes the file that the destination has under a listed name.
     pub(super) fn note(&mut self, found: &Status, source: Option<HardLinkKey>) {
         if let Some(names) = self.by_id.get_mut(&found.attributes.id) {
@@ -59,7 +53,7 @@ impl MultiLinkFiles {
     /// run.
     pub(super) fn has_one_source(&self, found: &Status) -> bool {
         let Some(names) = self.by_id.get(&found.attributes.id) else { return false };
-        let has_seen_all = names.count >= found.links || (self.is_full_scan && self.has_ended);
+        let has_seen_all = names.count >= found.links || self.has_ended;
         has_seen_all && !names.are_separated
     }
 }
@@ -70,20 +64,17 @@ mod tests {
 
     use super::*;
 
-    /// The name that a sender of version 0.1.3 has not listed can be a separate file there.
     #[test]
     fn an_unlisted_name_is_outside_the_run_only_after_a_whole_scan() {
         let mut found = RealVfs.open_dir("/".as_ref()).unwrap().status("".as_ref()).unwrap();
         found.links = 2;
-        for is_full_scan in [false, true] {
-            let mut files = MultiLinkFiles::begin_scan(is_full_scan);
-            assert!(!files.has_one_source(&found));
+        let mut files = MultiLinkFiles::default();
+        assert!(!files.has_one_source(&found));
 
-            files.note(&found, None);
-            assert!(!files.has_one_source(&found));
+        files.note(&found, None);
+        assert!(!files.has_one_source(&found));
 
-            files.end_scan();
-            assert_eq!(files.has_one_source(&found), is_full_scan);
-        }
+        files.end_scan();
+        assert!(files.has_one_source(&found));
     }
 }

@@ -8,10 +8,9 @@ use octopii::transfer::display_path;
 
 use super::entry::EntryAtDestination;
 use super::metadata::MetadataRules;
-use crate::change::Change;
 use crate::change::flags::EntryClass;
+use crate::change::{Change, NOT_COPIED};
 use crate::options::Options;
-use crate::released_text::NOT_COPIED;
 
 /// Why an entry is left out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

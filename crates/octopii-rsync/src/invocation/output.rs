@@ -11,10 +11,9 @@ use self::format::{OutFormat, escape};
 use self::messages::{MessageWriter, OutputStreams};
 use super::paths::RunPaths;
 use crate::change::flags::{EntryClass, Flags};
-use crate::change::{Change, Counts, Item, Progress, Totals};
+use crate::change::{Change, Counts, Item, NOT_COPIED, Progress, Totals};
 use crate::error::{Error, ExitCode};
 use crate::options::Options;
-use crate::released_text::NOT_COPIED;
 use crate::roles::Event;
 
 pub(super) struct Printer {

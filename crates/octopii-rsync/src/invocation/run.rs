@@ -283,7 +283,7 @@ impl From<ssh::Error> for Error {
             ErrorKind::Stopped => ExitCode::INTERRUPTED,
             ErrorKind::Unreachable => ExitCode::UNREACHABLE,
             ErrorKind::TimedOut => ExitCode::TIMEOUT,
-            ErrorKind::MissingPath | ErrorKind::Failed => ExitCode::PROTOCOL,
+            ErrorKind::Failed => ExitCode::PROTOCOL,
         };
         Self::new(code, error.to_string())
     }
@@ -404,7 +404,7 @@ impl HostConnection<'_> {
                 was_lost = true;
                 lacks_events = true;
             }
-            for event in answer.into_iter().map(Event::restored) {
+            for event in answer {
                 match &event {
                     // The lost host has ended the transfer, and may have had errors to report.
                     Event::End(_) if lacks_events => {

@@ -78,7 +78,7 @@ pub fn serve(
 ) -> (NodeBuilder, String) {
     let (queued, waiting) = mpsc::sync_channel(MAX_EVENTS);
     let events: EventCallback = Arc::new(move |event: Event| {
-        if queued.send(event.into_released()).is_err() {
+        if queued.send(event).is_err() {
             tracing::debug!(target: "octopii::rsync::host", "dropped an event, because the client \
                 no longer reads events");
         }

@@ -21,7 +21,7 @@ use super::{
     Event, EventCallback, LONGEST_WAIT, LocalCopy, ONE_DIRECTORY, ONE_FILE, RETRIES, changes,
 };
 use crate::change::Progress;
-use crate::destination::{FIRST_PASS, FULL_SCAN};
+use crate::destination::FIRST_PASS;
 use crate::error::{Error, ExitCode};
 use crate::options::Options;
 use crate::source::SourceView;
@@ -268,9 +268,6 @@ impl PassRunner<'_> {
         plan.set_meta(Bytes::from_static(FIRST_PASS)).set_checksum(false).set_delete(removes);
         // Two names that are separate here can still be one file at the destination.
         let lists_all = removes || self.sender.options.inplace;
-        if lists_all {
-            plan.set_name(Some(FULL_SCAN.to_owned()));
-        }
 
         self.source.show_only_hard_links(!lists_all);
         let outcome = self.transfer(plan).await;

@@ -1,5 +1,5 @@
 //! What the command and its source host say about the job. `octopii-ssh/formats/ssh.md` describes
-//! it. A change needs a new protocol number.
+//! it.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -62,15 +62,14 @@ pub enum SourceHostReport {
     Printed(RelayedLine),
     /// The destinations that the next result covers, and the number of earlier results that stay.
     /// It precedes the first result of a remote side, and each change of those destinations.
-    ///
-    /// It is repeated with a higher number when a destination gets ahead of the results, because
-    /// version 0.1.4 would refuse a further kind of report.
     Begun {
         /// The names of the destinations.
         served: Vec<String>,
         /// The number of results.
         kept: usize,
     },
+    /// The number of sources that a destination has passed, ahead of the results.
+    Ahead(usize),
     /// What the progress bars show from now on.
     Bars(Vec<BarState>),
     /// The result of the next source.
@@ -119,8 +118,8 @@ pub struct BarState {
 pub struct WireItemResult {
     digest: Option<[u8; 32]>,
     is_skipped: bool,
-    /// With a `fault`, it says instead whether some destinations have the item.
     is_unchanged: bool,
+    is_partial: bool,
     is_refused: bool,
     fault: Option<WireFailure>,
 }
@@ -159,7 +158,8 @@ impl From<&ItemResult> for WireItemResult {
         Self {
             digest: result.digest.map(|digest| digest.0),
             is_skipped: result.is_skipped,
-            is_unchanged: result.is_unchanged || (result.is_partial && result.failure.is_some()),
+            is_unchanged: result.is_unchanged,
+            is_partial: result.is_partial,
             is_refused: result.is_refused,
             fault: result.failure.as_ref().map(WireFailure::from),
         }
@@ -172,7 +172,7 @@ impl From<WireItemResult> for ItemResult {
         let is_good = finished.fault.is_none();
         Self {
             directory_transfer: None,
-            is_partial: !is_good && finished.is_unchanged,
+            is_partial: !is_good && finished.is_partial,
             digest: finished.digest.map(Digest),
             is_skipped: finished.is_skipped && is_good,
             is_unchanged: finished.is_unchanged && is_good && !finished.is_skipped,

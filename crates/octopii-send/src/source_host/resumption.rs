@@ -45,7 +45,6 @@ impl<'a> SourceHostResumption<'a> {
     /// Reports the number of items that a destination has `passed` ahead of all others.
     pub(crate) fn report_progress(&self, passed: usize) {
         let Some(report) = self.report else { return };
-        let served = self.reported.borrow().clone().unwrap_or_default();
-        report(SourceHostReport::Begun { served, kept: passed });
+        report(SourceHostReport::Ahead(passed));
     }
 }

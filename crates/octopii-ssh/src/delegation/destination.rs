@@ -209,7 +209,7 @@ impl DestinationLogins {
         Ok(Request {
             probe: login_request.probe,
             source: Some(SourceHost { name: source_name.clone(), ip: login_request.ip }),
-            file: file.clone().map(|name| (name, self.request.task)),
+            file: file.clone(),
             items: permits.items.len() as u64,
             job: Bincode::encode(&permits).map_err(Error::failed)?,
             ..self.request.clone()

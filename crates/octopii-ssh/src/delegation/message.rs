@@ -67,26 +67,3 @@ impl From<PortableHostPath> for HostPath {
         Self { user, host, path: path.into() }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use octopii::rpc::{Bincode, Codec};
-
-    use super::*;
-
-    /// bincode has no defaults, so with another field, a source host of 0.1.4 could not read this.
-    #[test]
-    fn granted_keeps_its_released_bytes() {
-        let started = Started {
-            addr: ([10, 0, 0, 1], 22).into(),
-            is_known: true,
-            shared: "a".to_owned(),
-            more: None,
-            moves: true,
-        };
-        let host_name = Some("b".to_owned());
-        let granted = GrantedLogin { started, host_name, answer_time: Duration::new(2, 3) };
-        let released = [0, 10, 0, 0, 1, 22, 1, 1, b'a', 0, 1, 1, 1, b'b', 2, 3];
-        assert_eq!(Bincode::encode(&granted).unwrap(), released);
-    }
-}

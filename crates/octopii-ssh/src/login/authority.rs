@@ -1,7 +1,7 @@
 //! The certificates of one command, and the requests that carry them to its hosts.
 //!
 //! Only the certificates for ssh ignore the clock. They are valid from 1970 to 9999, so the
-//! standard verifier and older hosts accept them.
+//! standard verifier accepts them.
 
 use octopii::NodeId;
 use octopii::identity::{ClusterAuthority, Identity, PeerRole};
@@ -62,15 +62,15 @@ impl SessionPlan {
             port: if has_port { self.data_port } else { 0 },
             path: target.path.clone().into(),
             task: self.task,
-            file: self.file.clone().map(|name| (name, self.task)),
+            file: self.file.clone(),
             more: self.more.clone(),
             tcp: self.transport == Transport::Tcp,
             bulk: self.transport == Transport::Auto,
-            silence: Some(self.silence.as_secs().try_into().unwrap_or(u32::MAX)),
+            silence: self.silence,
             items: self.items,
             probe: None,
             proxied: false,
-            login: None,
+            login: 0,
             source: None,
             job: self.job.clone(),
         }

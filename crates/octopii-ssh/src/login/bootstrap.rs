@@ -10,7 +10,7 @@ use octopii::transfer::Digest;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 
 use crate::protocol::channel::{BoxedReader, BoxedWriter};
-use crate::protocol::message::{MARKER, Task};
+use crate::protocol::message::{MARKER, VERSION};
 use crate::protocol::transport::Transport;
 use crate::upload::c_library::CLibrary;
 
@@ -19,6 +19,9 @@ const MAX_TEXT: u64 = 1 << 20;
 
 /// It passes the login shell inside single quotes. For csh and fish, it must therefore contain no
 /// `'`, `!` or backslash, and become one line. It contains nothing that the user has typed.
+///
+/// A program `fits` only if it has the version of the command, because the receiver enforces most
+/// rules of a copy.
 ///
 /// The cache has this program under its digest. The program for another processor has the same name
 /// with that processor as a suffix, so the command need not read it before the login.
@@ -137,18 +140,16 @@ pub enum LaunchMethod {
 /// earlier upload without a question.
 pub(crate) fn command(
     launch: &LaunchMethod,
-    task: Task,
     transport: Transport,
     digest: Option<Digest>,
 ) -> String {
-    let protocol = task.protocol();
-    let script = script(transport, protocol, digest);
+    let script = script(transport, digest);
     match launch {
         LaunchMethod::Script => format!("exec {script}"),
         LaunchMethod::Behind(words) => {
             format!("{words} env {LOGIN_HOME}=\"$HOME\" {script}")
         }
-        LaunchMethod::Program(line) => format!("{line} remote {protocol}"),
+        LaunchMethod::Program(line) => format!("{line} remote {VERSION}"),
     }
 }
 
@@ -162,13 +163,13 @@ pub(crate) fn as_words(command: &str) -> [String; 4] {
     ["/bin/sh", "-c", &line, "octopii"].map(str::to_owned)
 }
 
-fn script(transport: Transport, protocol: u32, digest: Option<Digest>) -> String {
+fn script(transport: Transport, digest: Option<Digest>) -> String {
     // A remote side that does not know its address listens only on loopback, and the command does
     // not dial it.
     let hiding = if transport == Transport::Ssh { "unset SSH_CONNECTION; " } else { "" };
     let script: Vec<_> = SCRIPT.split_whitespace().collect();
     let digest = digest.map_or("unknown".to_owned(), |digest| digest.to_string());
-    format!("/bin/sh -c 'm={MARKER}; v={protocol}; sha={digest}; {hiding}{}'", script.join(" "))
+    format!("/bin/sh -c 'm={MARKER}; v={VERSION}; sha={digest}; {hiding}{}'", script.join(" "))
 }
 
 /// A line of the script.
@@ -176,7 +177,7 @@ fn script(transport: Transport, protocol: u32, digest: Option<Digest>) -> String
 pub(crate) enum ScriptStep {
     /// The remote side runs. Frames follow.
     Ready,
-    /// No suitable Octopii is installed or cached, or the upload did not fit into the last place.
+    /// This version is neither installed nor cached, or the upload did not fit into the last place.
     /// The script waits for a program.
     Absent {
         /// As `uname -sm` prints it.
@@ -252,7 +253,7 @@ mod tests {
 
     #[test]
     fn every_login_shell_passes_the_script_unchanged() {
-        let command = script(Transport::Ssh, Task::plain_share().protocol(), Some(Digest([7; 32])));
+        let command = script(Transport::Ssh, Some(Digest([7; 32])));
         let script = command.strip_prefix("/bin/sh -c '").unwrap().strip_suffix('\'').unwrap();
         assert!(!script.contains(['\'', '!', '\\', '\n']), "{script}");
         // A shell that echoes its command must not seem to be the script.

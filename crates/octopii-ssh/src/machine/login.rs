@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 
 use crate::event::EventCallback;
 use crate::protocol::channel::{BoxedReader, BoxedWriter};
+use crate::protocol::message::OTHER_VERSION_EXIT;
 use crate::released_text;
 
 /// Logs in to hosts.
@@ -175,6 +176,12 @@ impl LoginExit {
     /// Returns whether the program may have failed because it has no shell for the line.
     pub(crate) fn may_lack_shell(&self) -> bool {
         matches!(self.code(), Some(126 | 127)) || released_text::is_not_started(&self.messages)
+    }
+
+    /// Returns whether the program has started an Octopii of another version.
+    pub(crate) fn has_other_version(&self) -> bool {
+        self.code() == Some(OTHER_VERSION_EXIT.into())
+            || released_text::is_refused_version(&self.messages)
     }
 
     /// Returns the messages of the program. Without any, returns its exit status or else `error`.

@@ -1,4 +1,6 @@
 //! Messages between the command and its remote side. `formats/ssh.md` describes them.
+//!
+//! Both sides run the same [`VERSION`], so any release can change any message.
 
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
@@ -10,18 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use super::probe::ProbeTokens;
 
-/// Version of everything that both sides must agree on. A host with another one gets an upload.
-pub(crate) const PROTOCOL: u32 = 1;
+/// The version of this program. A host serves only a command that has the same one.
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The same for [`Task::Rsync`] and [`Task::Release`], which a host with only [`PROTOCOL`] lacks.
-pub(crate) const RSYNC_PROTOCOL: u32 = 2;
-
-/// The same for a [`Task::Share`] that follows links. An earlier version would ignore that, and
-/// omit their content.
-pub(crate) const LINKS_PROTOCOL: u32 = 3;
-
-/// The same for all hosts of `send --from`. An earlier version would ignore the permits.
-pub(crate) const DELEGATION_PROTOCOL: u32 = 4;
+/// Exit code of a remote side that a command of another version has started. It must never change,
+/// because those commands read it.
+pub const OTHER_VERSION_EXIT: u8 = 114;
 
 /// Default time without data after which the remote side ends. The command sends a ping every
 /// second, or datagrams.
@@ -62,15 +58,11 @@ pub(crate) enum Message {
     Failed(String),
     Ping(u64),
     Pong(Pong),
-    /// Asks for this number of bytes of padding. Only commands before 0.1.5 send it.
-    Pad(u32),
-    /// Asks for a probe to this port, at the address of the login or of the source host. Only for a
-    /// host that [`moves`](Started::moves), like the next message.
+    /// Asks for a probe to this port, at the address of the login or of the source host.
     Knock(u16),
     /// The data uses the ssh connection from now on.
     Stay,
-    /// The data uses the ssh connection for a while. Only for a host that reports
-    /// [`Pong::sent`], like the next message.
+    /// The data uses the ssh connection for a while.
     Try,
     /// The host follows the command to UDP again.
     Return,
@@ -89,33 +81,25 @@ pub(crate) struct Request {
     pub(crate) port: u16,
     pub(crate) path: OsString,
     pub(crate) task: Task,
-    /// Name of the only file that the command sends, and a task that replaces `task`. Version 0.1.1
-    /// ignores both.
-    pub(crate) file: Option<(OsString, Task)>,
-    /// Further paths to share. Version 0.1.1 ignores them.
-    #[serde(default)]
+    /// Name of the only file that the command sends.
+    pub(crate) file: Option<OsString>,
+    /// Further paths to share.
     pub(crate) more: Vec<OsString>,
-    /// Whether the remote side also listens on TCP, and relays over it. Version 0.1.1 ignores it.
-    #[serde(default)]
+    /// Whether the remote side also listens on TCP, and relays over it.
     pub(crate) tcp: bool,
-    /// Whether the remote side takes part in bulk connections. Version 0.1.2 ignores it.
-    #[serde(default)]
+    /// Whether the remote side takes part in bulk connections.
     pub(crate) bulk: bool,
-    /// Seconds without data after which the remote side ends. Version 0.1.3 ignores it, and waits
-    /// for 30 s.
-    pub(crate) silence: Option<u32>,
-    /// Number of files and directories that the command sends. Version 0.1.3 ignores it.
-    #[serde(default)]
+    /// Time without data after which the remote side ends.
+    pub(crate) silence: Duration,
+    /// Number of files and directories that the command sends.
     pub(crate) items: u64,
     /// For the probes that test UDP. Without them, a connection that begins in the tunnel stays
-    /// there. Version 0.1.3 ignores it.
+    /// there.
     pub(crate) probe: Option<ProbeTokens>,
-    /// Whether the login may pass a jump host or a proxy. Version 0.1.3 ignores it.
-    #[serde(default)]
+    /// Whether the login may pass a jump host or a proxy.
     pub(crate) proxied: bool,
     /// A later login of the command has a higher number, and takes over from the earlier ones.
-    /// Commands before 0.1.6 send none, and hosts before 0.1.6 ignore it.
-    pub(crate) login: Option<u64>,
+    pub(crate) login: u64,
     /// Where the sender of [`Task::ReceiveFrom`] is.
     pub(crate) source: Option<SourceHost>,
     /// The details of the task. They can exceed a message, so they have frames of their own.
@@ -132,12 +116,6 @@ pub(crate) struct SourceHost {
     pub(crate) ip: Option<IpAddr>,
 }
 
-impl Request {
-    pub(crate) fn silence(&self) -> Duration {
-        self.silence.map_or(SILENCE, |seconds| Duration::from_secs(seconds.into()))
-    }
-}
-
 /// Permission of a command on a host.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -151,7 +129,6 @@ pub enum Task {
         /// Whether the host also sends owners and other privileged metadata.
         archive: bool,
         /// The links that the host follows.
-        #[serde(default)]
         copied: CopiedLinks,
     },
     /// Is one end of `octopii rsync`.
@@ -179,16 +156,6 @@ impl Task {
     pub fn plain_share() -> Self {
         Self::Share { archive: false, copied: CopiedLinks::default() }
     }
-
-    /// Returns the protocol that a host needs for this task.
-    pub(crate) fn protocol(self) -> u32 {
-        match self {
-            Self::Share { copied, .. } if copied.selected().is_on() => LINKS_PROTOCOL,
-            Self::Share { .. } | Self::Receive(_) => PROTOCOL,
-            Self::ReceiveFrom(_) => DELEGATION_PROTOCOL,
-            Self::Rsync | Self::Release => RSYNC_PROTOCOL,
-        }
-    }
 }
 
 /// The options that replace symbolic links by their content.
@@ -211,7 +178,7 @@ impl CopiedLinks {
     }
 }
 
-/// Answer to a [`Request`]. `send --from` also passes it on in bincode, so it can get no new field.
+/// Answer to a [`Request`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Started {
     /// UDP address of the remote side.
@@ -220,13 +187,8 @@ pub(crate) struct Started {
     pub(crate) is_known: bool,
     /// Path with which the command fetches or lists what is shared, or the answer to a job.
     pub(crate) shared: String,
-    /// The same for as many of the further paths as the host shares, in their order. `None` from
-    /// version 0.1.1.
-    pub(crate) more: Option<Vec<String>>,
-    /// Whether the remote side answers probes, and can move a connection from ssh to UDP. Version
-    /// 0.1.3 cannot.
-    #[serde(default)]
-    pub(crate) moves: bool,
+    /// The same for as many of the further paths as the host shares, in their order.
+    pub(crate) more: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
@@ -235,18 +197,6 @@ pub(crate) struct Pong {
     pub(crate) number: u64,
     /// Whether any datagram has reached the remote side over UDP.
     pub(crate) has_received_udp: bool,
-    /// What the remote side sends to the command. `None` from version 0.1.1.
-    pub(crate) sending: Option<Sending>,
-    /// The same as totals, which replace `sending`. `None` before version 0.1.5.
-    pub(crate) sent: Option<SentTotals>,
-}
-
-/// What the host has sent to the command in the last second.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(crate) struct Sending {
-    /// Bytes that were not lost.
-    pub(crate) rate: u32,
-    /// Share of the packets that were lost.
-    pub(crate) loss: f64,
-    pub(crate) rtt_ms: u32,
+    /// What the remote side has sent to the command.
+    pub(crate) sent: SentTotals,
 }

@@ -54,10 +54,8 @@ pub(super) async fn take_over_for(
     request: &Request,
     channel: &mut SshChannel,
 ) -> Result<Superseded, Error> {
-    // An older command can refuse the frames that ask it to wait.
-    let Some(login) = request.login else { return Ok(Box::pin(pending())) };
     tokio::select! {
-        taken = take_over(machine, &request.identity, login) => taken,
+        taken = take_over(machine, &request.identity, request.login) => taken,
         error = keep_command_waiting(channel) => Err(Error::failed(error)),
     }
 }

@@ -30,7 +30,6 @@ const PORT_CHECK: Duration = Duration::from_millis(50);
 /// A task with its paths. These are prepared once, even if the node needs a second start.
 struct PreparedTask<'a> {
     request: &'a Request,
-    task: Task,
     shares: SharedPaths,
     destination: InboxDir,
     jobs: &'a dyn JobHandler,
@@ -48,10 +47,7 @@ pub(super) async fn start(
 ) -> Result<(TemporaryNode, Started), Error> {
     let RemoteSide { runtime, jobs, .. } = *side;
     let machine = &*side.machine;
-    let (file, task) = match &request.file {
-        Some((name, task)) => (Some(name.as_os_str()), *task),
-        None => (None, request.task),
-    };
+    let task = request.task;
     let identity = Identity::from_pem(&request.identity).map_err(Error::failed)?;
 
     let typed = [&request.path].into_iter().chain(&request.more);
@@ -67,12 +63,11 @@ pub(super) async fn start(
 
     let mut destination = InboxDir::default();
     if let Task::Receive(consent) | Task::ReceiveFrom(consent) = task {
-        destination = InboxDir::prepare(&request.path, file, consent.dry_run)?;
+        destination = InboxDir::prepare(&request.path, request.file.as_deref(), consent.dry_run)?;
     }
 
     let prepared = PreparedTask {
         request,
-        task,
         shares,
         destination,
         jobs,
@@ -86,7 +81,7 @@ pub(super) async fn start(
         listens: true,
         tunnels,
         is_tcp: request.tcp,
-        silence: request.silence(),
+        silence: request.silence,
     };
     let mut local = node::start(runtime, identity.clone(), network, &permit).await;
     if local.is_err() && bind.port() != 0 {
@@ -109,8 +104,7 @@ pub(super) async fn start(
         addr: local.node().local_addr(),
         is_known: login_ip.is_some(),
         shared: answers.next().unwrap_or_default(),
-        more: Some(answers.collect()),
-        moves: true,
+        more: answers.collect(),
     };
     Ok((local, started))
 }
@@ -119,7 +113,7 @@ impl PreparedTask<'_> {
     fn permit(&self, builder: NodeBuilder) -> Result<NodeBuilder, Error> {
         let Request { client, job, path, .. } = self.request;
         let node = Arc::clone(&self.node);
-        match self.task {
+        match self.request.task {
             Task::Receive(consent) => {
                 Ok(inbox::install(builder, &self.destination, *client, consent, None))
             }

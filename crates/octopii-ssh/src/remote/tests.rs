@@ -99,11 +99,11 @@ impl Scene {
         let request = Request {
             tcp: false,
             bulk: false,
-            silence: None,
+            silence: SILENCE,
             items: 1,
             probe: None,
             proxied: false,
-            login: None,
+            login: 0,
             source: None,
             identity,
             client: CLIENT,

@@ -30,7 +30,6 @@ use crate::machine::login::LoginProcess;
 use crate::node::tunnel::Tunnel;
 use crate::paths::address::HostPath;
 use crate::paths::advice::ADVICE;
-use crate::protocol::capabilities::HostCapabilities;
 use crate::protocol::channel::unexpected;
 use crate::protocol::message::{Message, Pong, Request};
 use crate::protocol::probe::ProbeTokens;
@@ -221,24 +220,21 @@ impl HostSupervisor {
     /// Uses one ssh connection. Returns why it was lost, or `None` if the command has closed it.
     async fn serve(&self, login: Login, request: &Request, tunnel: &mut Tunnel) -> Option<Error> {
         let Login { process, channel, started, settings, answer_time } = login;
-        let capabilities = HostCapabilities::new(&started);
         let pipe = Arc::clone(&tunnel.pipe);
         let (pongs, latest) = watch::channel(Pong::default());
-        let moving =
-            channel.carry(&pipe, request.silence() + LOST_DELAY, |message| match message {
-                Message::Pong(pong) => {
-                    pongs.send_replace(pong);
-                    Ok(())
-                }
-                Message::Failed(reason) => Err(io::Error::other(reason)),
-                _ => Err(unexpected()),
-            });
+        let moving = channel.carry(&pipe, request.silence + LOST_DELAY, |message| match message {
+            Message::Pong(pong) => {
+                pongs.send_replace(pong);
+                Ok(())
+            }
+            Message::Failed(reason) => Err(io::Error::other(reason)),
+            _ => Err(unexpected()),
+        });
         let path = PathSelector {
             host: self,
             tunnel,
             request,
             started: &started,
-            capabilities,
             settings: &settings,
             answer_time,
         };
@@ -250,8 +246,8 @@ impl HostSupervisor {
             }
         };
 
-        let ends_with_ssh = capabilities.ends_with_ssh && !request.tcp;
-        let last_phase = if ends_with_ssh { SessionPhase::Finished } else { SessionPhase::Closed };
+        // The end of ssh also ends QUIC at the host, unless that has a TCP connection of its own.
+        let last_phase = if request.tcp { SessionPhase::Closed } else { SessionPhase::Finished };
         let error = self.until(last_phase, Box::pin(serving)).await;
         self.context.tunnels.mark_ended(tunnel.addr);
         // The reason takes seconds if ssh hangs. Meanwhile, transfers must not spend their retries.

@@ -13,6 +13,7 @@ use elf::endian::AnyEndian;
 use flate2::read::MultiGzDecoder;
 
 use super::binary::open_own_binary;
+use crate::protocol::message::VERSION;
 
 /// Variable with the directory of the programs. It replaces the directory of the package.
 const DIR_VARIABLE: &str = "OCTOPII_PROGRAMS";
@@ -22,8 +23,6 @@ const PACKAGE_DIR: &str = "share/octopii";
 
 /// Maximum size of a program, in bytes. It leaves room for debug information.
 const MAX_SIZE: u64 = 1 << 30;
-
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Tells the version of a program that cannot run here. Every program contains this text, because
 /// it searches for the part before the version. That part must never change.

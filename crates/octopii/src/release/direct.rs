@@ -66,7 +66,6 @@ pub struct History {
 
 /// A version of a host for which its command has succeeded.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-#[serde(rename = "WayBack")]
 pub struct RollbackTarget {
     /// Its number on that host.
     pub version: u64,
@@ -414,11 +413,6 @@ impl Sender {
                 self.node.rpc().call(host, WAYS_BACK, &(), LOOK_TIMEOUT).await
             };
             match asking.await {
-                Err(error) if error.code == Code::Unimplemented => {
-                    let advice =
-                        "--undo-on-failure needs Octopii 0.1.3 on this host: upgrade Octopii there";
-                    return Err(Status::new(error.code, advice));
-                }
                 Err(error) if is_transient(&error) && failures < self.upload.plan.retries() => {
                     failures += 1;
                     self.node.executor().sleep(RETRY.pause(failures)).await;

@@ -273,17 +273,6 @@ fn a_share_follows_no_link_and_says_so() {
     assert_eq!(describe(&cache.scene.path("model")), "alias@ config=config");
 }
 
-/// Such a host would ignore the option, and omit the links.
-#[test]
-fn a_host_of_version_0_1_3_is_passed_over() {
-    let mut cache = Cache::new(DIRECTIONS[1]);
-    cache.scene.use_stripped_program();
-    let program = env!("CARGO_BIN_EXE_octopii");
-    cache.scene.put_program("bin/octopii", &format!("[ \"$2\" -le 2 ] && exec {program} \"$@\""));
-    failed(&cache.run("-L --no-upload"), 1, "has no suitable Octopii");
-    succeeded(&cache.run("--no-upload"));
-}
-
 #[test]
 fn each_advised_option_works_for_its_link() {
     for direction in DIRECTIONS {

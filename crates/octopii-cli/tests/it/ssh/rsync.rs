@@ -185,19 +185,6 @@ fn a_list_can_exceed_a_message() {
 }
 
 #[test]
-fn an_older_octopii_on_the_host_is_replaced_or_the_run_fails() {
-    let scene = Scene::for_plain_upload(&["web1"]);
-    scene.put_program("bin/octopii", r#"[ "$*" = "remote 1 --probe" ] && echo octopii-ssh 1"#);
-    // On another system, no upload can replace it.
-    scene.put_program("bin/uname", "echo Plan9 mips");
-    failed(&rsync(&scene, "-a site web1:"), 12, "has no suitable Octopii");
-    assert!(!scene.path("hosts/web1/site").exists());
-    fs::remove_file(scene.path("bin/uname")).unwrap();
-    succeeded(&rsync(&scene, "-a site web1:"));
-    assert_eq!(scene.text("hosts/web1/site/index.html"), "index");
-}
-
-#[test]
 fn a_link_named_rsync_lists_counts_and_logs() {
     let scene = scene();
     symlink(env!("CARGO_BIN_EXE_octopii"), scene.path("rsync")).unwrap();

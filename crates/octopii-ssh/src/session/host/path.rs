@@ -17,12 +17,10 @@ use tokio::time::{Instant, sleep};
 use super::pinger::{SshPinger, UDP_DELAY};
 use super::search::UdpProber;
 use super::{HostSupervisor, SessionPhase};
-use crate::compat;
 use crate::event::{Event, Route};
 use crate::machine::login::SshHostConfig;
 use crate::node::candidates::CandidateAddrs;
 use crate::node::tunnel::Tunnel;
-use crate::protocol::capabilities::HostCapabilities;
 use crate::protocol::channel::queue;
 use crate::protocol::message::{Message, Request, Started};
 use crate::protocol::transport::Transport;
@@ -47,7 +45,6 @@ pub(super) struct PathSelector<'a> {
     pub(super) tunnel: &'a mut Tunnel,
     pub(super) request: &'a Request,
     pub(super) started: &'a Started,
-    pub(super) capabilities: HostCapabilities,
     pub(super) settings: &'a SshHostConfig,
     pub(super) answer_time: Duration,
 }
@@ -74,7 +71,7 @@ impl PathSelector<'_> {
         {
             self.until_udp_loses(addr, &mut pinger).await?;
             self.stay_on_ssh()?;
-            self.tunnel.dial(self.request.silence()).await?;
+            self.tunnel.dial(self.request.silence).await?;
         } else if matches!(route, Route::Ssh) && !self.tunnel.is_final {
             // MTU discovery sends padding, which would delay a small job.
             self.until_job_is_large().await;
@@ -89,12 +86,7 @@ impl PathSelector<'_> {
 
     /// Chooses between UDP and ssh, and connects. The job can begin before this returns.
     async fn connect(&mut self, pinger: &mut SshPinger<'_>) -> io::Result<Route> {
-        let mut early_dial = self.tunnel.take_early_dial(self.request.silence());
-        if !self.capabilities.migrates_to_udp && !self.tunnel.is_final {
-            // This connection could never leave the tunnel.
-            early_dial = None;
-        }
-        let Some(early_dial) = early_dial else {
+        let Some(early_dial) = self.tunnel.take_early_dial(self.request.silence) else {
             return self.choose_and_dial(pinger).await;
         };
 
@@ -125,7 +117,7 @@ impl PathSelector<'_> {
         }
 
         self.stay_on_ssh()?;
-        self.tunnel.dial(self.request.silence()).await?;
+        self.tunnel.dial(self.request.silence).await?;
         Ok(Route::Ssh)
     }
 
@@ -139,7 +131,7 @@ impl PathSelector<'_> {
         }
         tokio::select! {
             biased;
-            dialled = self.tunnel.dial(self.request.silence()) => dialled.map(|()| true),
+            dialled = self.tunnel.dial(self.request.silence) => dialled.map(|()| true),
             overdue = pinger.until_overdue(UDP_DELAY) => overdue.map(|()| false),
         }
     }
@@ -173,45 +165,31 @@ impl PathSelector<'_> {
         &self,
         pinger: &mut SshPinger<'_>,
     ) -> io::Result<Option<SocketAddr>> {
+        // A host that stays on ssh gets no tokens.
+        let Some(tokens) = self.request.probe else { return Ok(None) };
+
         let context = &self.host.context;
         let needs_udp = context.transport == Transport::Udp;
-        let candidates = self.candidates();
-
-        if let Some(tokens) = self.request.probe
-            && self.capabilities.answers_probes
-        {
-            let prober = UdpProber {
-                tunnels: &context.tunnels,
-                pipe: &self.tunnel.pipe,
-                tokens,
-                candidates: &candidates,
-                knock_port: self.settings.is_direct.then(|| context.node.local_addr().port()),
-                patience: if needs_udp { UDP_PATIENCE } else { Duration::ZERO },
-                answer_time: self.answer_time,
-                knocked: Default::default(),
-            };
-            let may_ping = async {
-                if self.is_job_running() {
-                    self.until_job_is_large().await;
-                }
-            };
-            return prober.find(pinger, may_ping).await;
-        }
-
-        let until_blocked = (!needs_udp).then(|| pinger.until_udp_is_blocked());
-        compat::find_udp_by_dialling(&context.node, self.host.node_id, candidates, until_blocked)
-            .await
+        let prober = UdpProber {
+            tunnels: &context.tunnels,
+            pipe: &self.tunnel.pipe,
+            tokens,
+            candidates: &self.candidates(),
+            knock_port: self.settings.is_direct.then(|| context.node.local_addr().port()),
+            patience: if needs_udp { UDP_PATIENCE } else { Duration::ZERO },
+            answer_time: self.answer_time,
+            knocked: Default::default(),
+        };
+        let may_ping = async {
+            if self.is_job_running() {
+                self.until_job_is_large().await;
+            }
+        };
+        prober.find(pinger, may_ping).await
     }
 
     /// Connects over TCP, and returns the address. After a new login, the host must keep it.
     async fn dial_tcp(&self) -> io::Result<SocketAddr> {
-        if !self.capabilities.supports_tcp {
-            let host = self.host.name();
-            let message = format!(
-                "the Octopii on {host} is too old for TCP: upgrade it, or use another --transport"
-            );
-            return Err(io::Error::new(io::ErrorKind::HostUnreachable, message));
-        }
         if !self.started.is_known {
             return Err(self.unreachable("tcp"));
         }
@@ -260,9 +238,7 @@ impl PathSelector<'_> {
 
     /// Keeps the host on ssh for the rest of the command. Its datagrams can now grow.
     fn stay_on_ssh(&mut self) -> io::Result<()> {
-        if self.capabilities.migrates_to_udp {
-            queue(&self.tunnel.pipe, &Message::Stay)?;
-        }
+        queue(&self.tunnel.pipe, &Message::Stay)?;
         self.host.tunnels().set_path(self.tunnel.addr, DatagramPath::Tunnel);
         self.tunnel.is_final = true;
         Ok(())
@@ -275,7 +251,7 @@ impl PathSelector<'_> {
         }
 
         // A host must not answer for the sources of another one.
-        let more = self.started.more.iter().flatten().take(self.request.more.len());
+        let more = self.started.more.iter().take(self.request.more.len());
         let shared = [&self.started.shared].into_iter().chain(more).cloned().collect();
         self.host.state.send_modify(|state| {
             // A job that has begun before the choice of its path gets here twice.

@@ -11,9 +11,6 @@ use tokio::time::sleep;
 use crate::protocol::channel::queue;
 use crate::protocol::message::{Message, Pong};
 
-/// Time by which the first UDP datagram can arrive later than a ping on the ssh connection.
-const FIRST_DATAGRAM: Duration = Duration::from_millis(80);
-
 /// Time by which an answer over UDP can arrive later than one on the ssh connection.
 pub(super) const UDP_DELAY: Duration = Duration::from_secs(3);
 
@@ -43,18 +40,6 @@ impl<'a> SshPinger<'a> {
             .await
             .map(|pong| *pong)
             .map_err(io::Error::other)
-    }
-
-    /// Waits until a dial that has begun together with this call should have succeeded. If no
-    /// datagram reaches the host, that takes two round trips, or one and [`FIRST_DATAGRAM`].
-    pub(super) async fn until_udp_is_blocked(&mut self) -> io::Result<()> {
-        // The first ping waits for a busy host, which could otherwise answer before it has read its
-        // UDP socket.
-        tokio::join!(self.ping(), sleep(FIRST_DATAGRAM)).0?;
-        if self.ping().await?.has_received_udp {
-            sleep(UDP_DELAY).await;
-        }
-        Ok(())
     }
 
     /// Waits until a call over UDP that has begun together with this one is `delay` late. A host

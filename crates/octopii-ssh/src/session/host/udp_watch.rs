@@ -13,12 +13,11 @@ use octopii::rpc::ECHO;
 use tokio::time::{Instant, sleep};
 
 use super::path::{CHECK_INTERVAL, PathSelector};
-use super::pinger::{SshPinger, UDP_DELAY};
+use super::pinger::SshPinger;
 use super::trial::{SshTrial, ThrottleDetector, TrafficSample, TrialWinner};
-use crate::compat::LegacyThrottleDetector;
 use crate::event::Route;
 use crate::protocol::channel::queue;
-use crate::protocol::message::{Message, Pong};
+use crate::protocol::message::Message;
 
 /// UDP is silent if nothing is acknowledged for this time, while ssh answers.
 const SILENT: Duration = Duration::from_millis(500);
@@ -29,24 +28,21 @@ const TRIAL_STEP: Duration = Duration::from_millis(20);
 impl PathSelector<'_> {
     /// Waits until ssh is the better path than UDP to `addr`, and reports why.
     pub(super) async fn until_udp_loses(
-        &mut self,
+        &self,
         mut addr: SocketAddr,
         pinger: &mut SshPinger<'_>,
     ) -> io::Result<()> {
         let mut detector = ThrottleDetector::new(Instant::now());
-        let mut legacy_detector = LegacyThrottleDetector::default();
         let mut was_silent = false;
-        // The first check is the baseline, and shows whether the host knows trials.
-        let (baseline, pong) = self.check(pinger).await?;
-        self.capabilities.complete(&pong);
-        detector.check(baseline);
+        // The first check is the baseline.
+        detector.check(self.check(pinger).await?);
 
         loop {
             sleep(CHECK_INTERVAL).await;
             if self.is_udp_silent(pinger).await? {
                 self.report(Route::SshAfterLoss);
                 // A firewall can pass the probes, and block QUIC.
-                if was_silent || !self.capabilities.supports_trials {
+                if was_silent {
                     return Ok(());
                 }
                 was_silent = true;
@@ -56,14 +52,7 @@ impl PathSelector<'_> {
                 self.report(Route::UdpAgain(addr));
             } else {
                 was_silent = false;
-                let (check, pong) = self.check(pinger).await?;
-                if let Some(sending) = pong.sending
-                    && !self.capabilities.supports_trials
-                    && legacy_detector.is_throttled(sending, check.ping)
-                {
-                    break;
-                }
-
+                let check = self.check(pinger).await?;
                 let Some(trial) = detector.check(check) else { continue };
                 self.set_path(DatagramPath::Trial)?;
                 if self.race(&trial).await == TrialWinner::Ssh {
@@ -77,24 +66,21 @@ impl PathSelector<'_> {
         Ok(())
     }
 
-    async fn check(&self, pinger: &mut SshPinger<'_>) -> io::Result<(TrafficSample, Pong)> {
+    async fn check(&self, pinger: &mut SshPinger<'_>) -> io::Result<TrafficSample> {
         let asked_at = Instant::now();
         let pong = pinger.ping().await?;
         let at = Instant::now();
-        let of_host = pong.sent.unwrap_or_default();
-        Ok((TrafficSample { at, ping: at - asked_at, own: self.sent(), of_host }, pong))
+        Ok(TrafficSample { at, ping: at - asked_at, own: self.sent(), of_host: pong.sent })
     }
 
     async fn is_udp_silent(&self, pinger: &mut SshPinger<'_>) -> io::Result<bool> {
-        // A host without trials leaves UDP for good, which a short pause does not justify.
-        let delay = if self.capabilities.supports_trials { SILENT } else { UDP_DELAY };
         let delivered = self.sent().delivered;
         let rpc = self.host.node().rpc();
-        let echo = rpc.call_raw(self.tunnel.addr, ECHO, Bytes::new(), self.request.silence());
+        let echo = rpc.call_raw(self.tunnel.addr, ECHO, Bytes::new(), self.request.silence);
         tokio::select! {
             biased;
             Ok(_) = echo => Ok(false),
-            overdue = pinger.until_overdue(delay) => {
+            overdue = pinger.until_overdue(SILENT) => {
                 overdue.map(|()| self.sent().delivered == delivered)
             }
         }
@@ -130,10 +116,8 @@ impl PathSelector<'_> {
 
     /// Begins a trial, or returns to UDP.
     fn set_path(&self, path: DatagramPath) -> io::Result<()> {
-        if self.capabilities.supports_trials {
-            let news = if path == DatagramPath::Trial { Message::Try } else { Message::Return };
-            queue(&self.tunnel.pipe, &news)?;
-        }
+        let news = if path == DatagramPath::Trial { Message::Try } else { Message::Return };
+        queue(&self.tunnel.pipe, &news)?;
         self.host.tunnels().set_path(self.tunnel.addr, path);
         Ok(())
     }
