@@ -2,6 +2,8 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixListener;
 use std::process::{Output, Stdio};
 
 use octopii_testkit::eventually_blocking;
@@ -258,10 +260,11 @@ fn a_rollout_halts_shows_in_the_status_and_is_undone() {
     assert_eq!([page(&home, "web1/current"), page(&home, "web2/current")], ["one", "one"]);
 
     build(&home, "two");
-    std::os::unix::fs::symlink("../login", home.path().join("build/link")).unwrap();
+    let page = home.path().join("build/page").canonicalize().unwrap();
+    std::os::unix::fs::symlink(page, home.path().join("build/link")).unwrap();
     let published = run("release put site build --batch 1 --undo-on-failure --wait 60s");
     assert!(succeeded(&published).contains("has reached 2 followers"));
-    assert!(stderr(&published).contains("link -> ../login"), "{}", stderr(&published));
+    assert!(stderr(&published).contains("the symlink link -> /"), "{}", stderr(&published));
 }
 
 #[test]
@@ -289,8 +292,29 @@ fn hosts_switch_in_batches_and_go_back_after_a_failure() {
     fs::remove_file(home.path().join("build/page")).unwrap();
     fs::write(home.path().join("outside"), "two").unwrap();
     std::os::unix::fs::symlink("../outside", home.path().join("build/page")).unwrap();
+    failed(&send(&[]), 1, "build/page -> ../outside leads out of the source");
+    assert_eq!(pages(), ["one"; 3]);
     succeeded(&send(&["--copy-unsafe-links"]));
     assert_eq!(pages(), ["two"; 3]);
+}
+
+#[test]
+fn hosts_get_no_version_that_is_incomplete_or_more_open_than_its_source() {
+    let home = Home::new();
+    add_hosts(&home, &["web1"]);
+    let send = || home.run(&["send", "-q", "-e", "sh login", "build", "web1:site", "--release"]);
+    build(&home, "one");
+    succeeded(&send());
+
+    build(&home, "two");
+    let socket = home.path().join("build/socket");
+    drop(UnixListener::bind(&socket).unwrap());
+    failed(&send(), 1, "build/socket: a release cannot contain");
+    fs::remove_file(socket).unwrap();
+
+    fs::set_permissions(home.path().join("build"), fs::Permissions::from_mode(0o700)).unwrap();
+    failed(&send(), 1, "run `chmod go+rx build`");
+    assert_eq!(page(&home, "hosts/web1/site/current"), "one");
 }
 
 #[test]

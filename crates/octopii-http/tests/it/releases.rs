@@ -136,7 +136,9 @@ async fn no_path_leads_out_of_a_version() {
     fs::create_dir_all(source.join("dir")).unwrap();
     fs::write(&secret, "secret").unwrap();
     fs::write(source.join("dir/file"), "content").unwrap();
-    for (link, target) in [("file", &*secret), ("outside", dir.path()), ("up", "..".as_ref())] {
+    // This link dangles at the source. On a member, it leads to the directory with the manifest.
+    let up = "../files/..".as_ref();
+    for (link, target) in [("file", &*secret), ("outside", dir.path()), ("up", up)] {
         symlink(target, source.join(link)).unwrap();
     }
     let version = cluster.nodes[0].releases().put("site", &source).await.unwrap().version();

@@ -9,6 +9,7 @@
 //! therefore apply unchanged, and collecting garbage means removing a directory. A changed large
 //! file takes its whole size again.
 
+mod access;
 pub(crate) mod error;
 mod links;
 pub(crate) mod manifest;

@@ -76,9 +76,18 @@ impl Releases {
     /// changes are uploaded, and identical content does not create a new version.
     ///
     /// A version keeps files, directories, symbolic links and modes. Its files lose their write
-    /// bits. The call fails, and changes nothing, if the source is empty, has a device, a pipe or a
-    /// socket, or changes meanwhile. It fails with `ResourceExhausted` before the upload if no
-    /// majority of the voters has room for the files that it lacks.
+    /// bits, and it grants nobody more than the source does.
+    ///
+    /// The call fails, and changes nothing, if the source:
+    ///
+    /// - is empty, or changes meanwhile
+    /// - has an unreadable entry, a device, a pipe or a socket
+    /// - has a relative link to something that exists outside it. See [`Put::copy_unsafe_links`].
+    /// - is a directory that not every user can read, because the top directory of a version is
+    ///   open to all
+    ///
+    /// It fails with `ResourceExhausted` before the upload if no majority of the voters has room
+    /// for the files that it lacks.
     pub fn put(&self, name: impl Into<String>, source: impl Into<PathBuf>) -> Put {
         let mut plan = TransferPlan::push();
         plan.set_compress(Some(TransferPlan::COMPRESS_AUTO));

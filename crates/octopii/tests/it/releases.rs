@@ -1,5 +1,6 @@
 //! Releases through the library: what a `put` promises, and the traps of similar tools.
 
+mod access;
 mod content;
 mod followers;
 mod holders;

@@ -15,6 +15,7 @@ use octopii_transfer::internal::hash_file;
 use octopii_vfs::{Attributes, DirHandle, EntryKind, FileHandle, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use super::access::is_public;
 use super::error::{DiskErrorCause, ReleaseDiskError, failed};
 
 const MAGIC: &[u8; 8] = b"OCTOREL1";
@@ -252,6 +253,22 @@ pub(crate) fn summarize(manifest: &FileHandle) -> io::Result<Content> {
     let mut summary = ManifestHasher::default();
     entries(manifest).try_for_each(|entry| entry.map(|entry| summary.add(&entry)))?;
     Ok(summary.finish())
+}
+
+/// Returns the mode for the file of a manifest. It shows names and digests, so it is private if any
+/// entry is.
+pub(super) fn mode_for(manifest: &FileHandle) -> io::Result<u32> {
+    for entry in entries(manifest) {
+        let is_open = match entry?.kind {
+            ManifestEntryKind::Directory { mode } => is_public(mode, true),
+            ManifestEntryKind::File { mode, .. } => is_public(mode, false),
+            ManifestEntryKind::Link(_) => true,
+        };
+        if !is_open {
+            return Ok(0o400);
+        }
+    }
+    Ok(0o444)
 }
 
 pub(crate) fn entries(

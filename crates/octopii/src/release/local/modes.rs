@@ -31,7 +31,7 @@ impl VersionRepository {
 
         let files = place.join(FILES);
         self.restore_mode(place, EntryKind::Directory, 0o755)?;
-        self.restore_mode(&place.join(MANIFEST), EntryKind::File, 0o444)?;
+        self.restore_manifest_mode(place)?;
         self.restore_mode(&files, EntryKind::Directory, 0o755)?;
         for entry in manifest::entries(&manifest) {
             let entry = entry?;
@@ -43,6 +43,12 @@ impl VersionRepository {
             self.restore_mode(&files.join(entry.path()), kind, mode)?;
         }
         Ok(())
+    }
+
+    /// Closes the manifest of a version with private entries, and opens any other.
+    pub(super) fn restore_manifest_mode(&self, place: &Path) -> io::Result<()> {
+        let mode = manifest::mode_for(&self.manifest(place)?)?;
+        self.restore_mode(&place.join(MANIFEST), EntryKind::File, mode)
     }
 
     fn restore_mode(&self, path: &Path, kind: EntryKind, mode: u32) -> io::Result<()> {

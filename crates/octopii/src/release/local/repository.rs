@@ -248,9 +248,7 @@ impl VersionRepository {
         let begin = || {
             unless(io::ErrorKind::NotFound, self.dir.remove_file(&path))?;
             let writer = ManifestWriter::new(self.dir.open(&path, OpenMode::CreateNew)?)?;
-            self.dir.set_attributes(&path, 0o444, None)?;
-            // The mode of the repository decides who can read. A source from `mktemp -d` would be
-            // closed to every service.
+            // This mode is no part of the content. The publisher refuses a source that is closed.
             self.dir.set_attributes(&place.join(FILES), 0o755, None)?;
             Ok((writer, self.vfs.open_dir(&at)?))
         };
@@ -283,6 +281,7 @@ impl VersionRepository {
     /// already.
     pub(crate) fn install(&self, place: &Path, version: u64) -> Result<(), ReleaseDiskError> {
         let install = || {
+            self.restore_manifest_mode(place)?;
             self.sync(place)?;
             if place != installed(version) {
                 self.dir.rename(place, &installed(version), false)?;

@@ -15,11 +15,15 @@ use octopii_transfer::internal::{
     BrokenLink, CopyLinks, FollowedLinks, Link, RESERVED, is_users_reserved_name,
 };
 use octopii_transfer::{Exclude, Source, display_path};
-use octopii_vfs::{DirHandle, DirLayer, EntryKind, FileKind, Names, OpenMode, Vfs, VfsDir};
+use octopii_vfs::{
+    Attributes, DirHandle, DirLayer, EntryKind, ExtendedAttributes, FileKind, Names, OpenMode,
+    Status, Vfs, VfsDir,
+};
 use parking_lot::Mutex;
 
+use super::access::{is_public, plain_mode};
 use super::error::{DiskErrorCause, ReleaseDiskError, failed};
-use super::links::{EscapingSymlinks, leaves};
+use super::links::{AbsoluteLinks, climbs_out, leaves};
 use super::manifest::{FileSize, ManifestEntry, ManifestEntryKind, scan, short_digest};
 use super::repository::VERSIONS;
 use super::site::MARKER;
@@ -31,7 +35,7 @@ const MAX_LARGEST: usize = 1 << 15;
 const MAX_RESERVED: usize = 24;
 
 /// A directory without its excluded entries, or a file as the only entry of one. The digest and the
-/// upload both read this view, so they agree on the entries.
+/// upload both read this view, so they agree on the entries and on their [modes](super::access).
 #[derive(Debug, Clone)]
 pub(crate) struct ReleaseSource {
     dir: DirHandle,
@@ -51,7 +55,7 @@ pub(crate) struct ReleaseSource {
 /// What the first reading of a source has found beside its content.
 #[derive(Debug, Default)]
 pub(crate) struct SourceScan {
-    links: EscapingSymlinks,
+    links: AbsoluteLinks,
     reserved: BTreeSet<PathBuf>,
     largest: BinaryHeap<Reverse<(FileSize, PathBuf)>>,
 }
@@ -78,8 +82,14 @@ impl ReleaseSource {
         if links.is_on() && selection.file.is_none() {
             selection.copy_links(vfs, links).map_err(failed(path))?;
         }
+        selection.check_top()?;
+
         let mut source_scan = SourceScan::default();
-        match selection.scan(true, &mut |entry| source_scan.add(&selection.real, entry))? {
+        let mut visit = |entry: &ManifestEntry| {
+            source_scan.add(&selection.real, entry);
+            selection.check_link(&**vfs, entry)
+        };
+        match selection.scan(true, &mut visit)? {
             // That is often a failed build or a missing mount, and every follower would lose its
             // files.
             (Content { files: 0, .. }, _) => Err(invalid(format!(
@@ -96,8 +106,9 @@ impl ReleaseSource {
     /// Returns whether the source still has its `content`. Unless it `is_suspect`, equal names,
     /// sizes and times suffice.
     pub(crate) fn is_unchanged(&self, content: &Content, is_suspect: bool) -> bool {
-        (!is_suspect && self.scan(false, &mut |_| ()).is_ok_and(|(_, stamp)| stamp == self.stamp))
-            || self.scan(true, &mut |_| ()).is_ok_and(|(now, _)| now == *content)
+        (!is_suspect
+            && self.scan(false, &mut |_| Ok(())).is_ok_and(|(_, stamp)| stamp == self.stamp))
+            || self.scan(true, &mut |_| Ok(())).is_ok_and(|(now, _)| now == *content)
     }
 
     /// Returns the largest files with the space that they take. Holes take none on a member either.
@@ -168,6 +179,49 @@ impl ReleaseSource {
         Ok(())
     }
 
+    /// Fails if the top directory is closed. That of a version is open to everyone, because its
+    /// mode is no part of the content.
+    fn check_top(&self) -> Result<(), ReleaseDiskError> {
+        if self.file.is_some() {
+            return Ok(());
+        }
+        let top = Path::new("");
+        let own = self.dir.attributes(top).map_err(failed(&self.typed))?.mode;
+        let plain = VfsDir::attributes(self, top).map_err(failed(&self.typed))?.mode;
+        if is_public(plain, true) {
+            return Ok(());
+        }
+
+        let path = display_path(&self.typed);
+        let (cause, remedy) = match plain & 0o055 == own & 0o055 {
+            true => (format!("has mode {:o}", own & 0o777), format!("chmod go+rx {path}")),
+            false => ("has an ACL".to_owned(), format!("setfacl -b {path}; chmod go+rx {path}")),
+        };
+        Err(invalid(format!(
+            "{path} {cause}, but every user can read the top directory of a release: run \
+             `{remedy}` to allow that. Files and subdirectories keep their own permissions, so \
+             close those that are private first"
+        )))
+    }
+
+    /// Fails for a link that works here only because of what lies beside the source. A link that
+    /// dangles here can be meant for a shared path on the followers.
+    fn check_link(&self, vfs: &dyn Vfs, entry: &ManifestEntry) -> Result<(), ReleaseDiskError> {
+        let ManifestEntryKind::Link(target) = &entry.kind else { return Ok(()) };
+        let target = Path::new(OsStr::from_bytes(target));
+        let path = self.typed.join(entry.path());
+        let resolves = vfs.canonicalize(&self.real.join(entry.path())).is_ok();
+        if !resolves || !climbs_out(self, entry.path(), target).map_err(failed(&path))? {
+            return Ok(());
+        }
+        Err(invalid(format!(
+            "the symlink {} -> {} leads out of the source, so it would be broken on other \
+             machines: add --copy-unsafe-links to publish its content, or exclude it",
+            display_path(&path),
+            display_path(target)
+        )))
+    }
+
     fn is_directory(&self, path: &Path) -> bool {
         match VfsDir::attributes(self, path) {
             Ok(found) => found.kind == EntryKind::Directory,
@@ -186,7 +240,7 @@ impl ReleaseSource {
     fn scan(
         &self,
         reads_files: bool,
-        each: &mut dyn FnMut(&ManifestEntry),
+        each: &mut dyn FnMut(&ManifestEntry) -> Result<(), ReleaseDiskError>,
     ) -> Result<(Content, u64), ReleaseDiskError> {
         let dir = Arc::new(self.clone()) as DirHandle;
         let mut stamp = DefaultHasher::new();
@@ -200,8 +254,7 @@ impl ReleaseSource {
                     // An excluded entry changes the time of its directory.
                     ManifestEntryKind::Directory { mode } => (entry.path(), mode).hash(&mut stamp),
                 }
-                each(&entry);
-                Ok(())
+                each(&entry)
             })?;
         Ok((content, stamp.finish()))
     }
@@ -242,6 +295,22 @@ impl DirLayer for ReleaseSource {
         let real =
             self.file.as_ref().filter(|(name, _)| path == *name).map(|(_, real)| real.as_path());
         (&*self.dir, real.unwrap_or(path).into())
+    }
+
+    fn attributes(&self, path: &Path) -> io::Result<Attributes> {
+        DirLayer::status(self, path).map(|status| status.attributes)
+    }
+
+    fn status(&self, path: &Path) -> io::Result<Status> {
+        let (dir, path) = self.locate(path);
+        let mut status = dir.status(&path)?;
+        status.attributes.mode = plain_mode(dir, &path, &status.attributes)?;
+        Ok(status)
+    }
+
+    /// A version has none. The modes already account for the ACLs.
+    fn extended_attributes(&self, _: &Path) -> io::Result<ExtendedAttributes> {
+        Ok(ExtendedAttributes::new())
     }
 
     fn list(&self, dir: &Path) -> io::Result<Names> {

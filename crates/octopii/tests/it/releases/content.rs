@@ -74,7 +74,7 @@ async fn different_content_never_gets_a_time_that_its_path_has_had() {
 }
 
 #[simulated]
-async fn links_that_leave_the_source_are_named_or_copied() {
+async fn links_that_leave_the_source_are_refused_or_copied() {
     run(1, async |world| {
         let weights = noise(1_100_000);
         world.write("cache/blobs/1", &weights);
@@ -88,11 +88,11 @@ async fn links_that_leave_the_source_are_named_or_copied() {
         symlink("inside", world.path("cache/shared/near")).unwrap();
         symlink("../blobs/1", world.path("cache/shared/far")).unwrap();
         let put = || world.releases.put("site", &source);
-        let published = put().await.unwrap();
-        assert!(
-            published.warnings()[0].starts_with("2 symlinks, such as weights -> ../../blobs/1"),
-            "{published:?}"
-        );
+        let error = put().await.unwrap_err();
+        assert_eq!(error.code, Code::InvalidArgument);
+        for part in ["main/weights -> ../../blobs/1", "--copy-unsafe-links"] {
+            assert!(error.message.contains(part), "{error}");
+        }
 
         let mut plan = TransferPlan::push();
         let mut exclude = Exclude::default();
@@ -124,6 +124,23 @@ async fn links_that_leave_the_source_are_named_or_copied() {
             );
             fs::remove_file(source.join("bad")).unwrap();
         }
+    })
+    .await;
+}
+
+#[simulated]
+async fn links_to_shared_paths_of_the_followers_are_kept() {
+    run(1, async |world| {
+        world.write("build/app", "code");
+        let links = [("python3", "/bin/sh"), ("python", "python3"), ("uploads", "../shared")];
+        for (name, target) in links {
+            symlink(target, world.path("build").join(name)).unwrap();
+        }
+        let published = world.releases.put("site", world.path("build")).await.unwrap();
+        assert_eq!(published.warnings(), [""; 0]);
+
+        let installed = world.follow().once().await.unwrap();
+        assert_eq!(tree(installed.path()), tree(&world.path("build")));
     })
     .await;
 }

@@ -66,6 +66,7 @@ pub(crate) fn build(number: u8, mut tree: Tree, rng: &mut Rng) -> Tree {
 pub(crate) fn write(vfs: &dyn Vfs, root: &Path, tree: &Tree) -> io::Result<()> {
     vfs.create_dir_all(root)?;
     let (dir, time) = (vfs.open_dir(root)?, Some(Timestamp { seconds: 1000, nanoseconds: 0 }));
+    dir.set_attributes(Path::new(""), 0o755, None)?;
     tree.iter().try_for_each(|(path, entry)| match entry {
         Entry::Directory(mode) => {
             dir.create_dir(path).and_then(|()| dir.set_attributes(path, *mode, time))
