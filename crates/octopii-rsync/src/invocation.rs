@@ -121,7 +121,7 @@ async fn try_run(
     let listening = async {
         stopping.notified().await;
         tokio::time::sleep(ECHO_TIME).await;
-        second_signal = StopSignal::listen().ok();
+        second_signal = StopSignal::listen_except_hangup().ok();
         std::future::pending().await
     };
     let outcome = tokio::select! {
@@ -151,7 +151,9 @@ async fn finish_own_writes(printer: &Mutex<Printer>, listener: Option<StopSignal
         return;
     }
     // Without a listener, the wait is still right.
-    let mut stop = listener.or_else(|| StopSignal::listen().ok()).unwrap_or_else(StopSignal::never);
+    let mut stop = listener
+        .or_else(|| StopSignal::listen_except_hangup().ok())
+        .unwrap_or_else(StopSignal::never);
     for path in running.iter().map(|path| display_path(path)) {
         printer.lock().warn(&format!(
             "finishing the write into {path}; if you interrupt again, the file is left as a mix \

@@ -86,7 +86,7 @@ pub fn serve<'a>(
     jobs: &'a dyn JobHandler,
 ) -> LocalBoxFuture<'a, Result<(), Error>> {
     Box::pin(async move {
-        let stop = StopSignal::listen()?.or_hangup()?;
+        let stop = StopSignal::listen()?;
         let stdin = take_stream(io::stdin()).and_then(Receiver::from_owned_fd_unchecked);
         let stdout = take_stream(io::stdout()).and_then(Sender::from_owned_fd_unchecked);
         let stdin = Box::new(stdin.map_err(Error::failed)?);

@@ -26,9 +26,25 @@ pub struct Stopped(String);
 pub struct ListenError(io::Error);
 
 impl StopSignal {
-    /// Listens for Ctrl-C and SIGTERM. They no longer end the process by themselves, so the
-    /// watchdog does if the command cannot react. To outlast a second signal, listen again.
+    /// Listens for Ctrl-C, SIGTERM and the SIGHUP of a closed terminal. They no longer end the
+    /// process by themselves, so the watchdog does if the command cannot react.
+    ///
+    /// SIGHUP stays ignored under `nohup`. Without `/proc`, as on macOS, it keeps its inherited
+    /// effect.
     pub fn listen() -> Result<Self, ListenError> {
+        let stop = Self::listen_except_hangup()?;
+        let Some(mut hangup) = inherited::listen_for_hangup().map_err(ListenError)? else {
+            return Ok(stop);
+        };
+        watchdog::expect_reaction_to_hangup();
+        Ok(stop.or(Box::pin(async move { hangup.recv().await.unwrap_or_default() })))
+    }
+
+    /// Like [`listen`](Self::listen), for a service that reloads at SIGHUP, or for a second signal.
+    ///
+    /// SIGHUP is never a second signal. A closed terminal can send it twice, and does not mean that
+    /// the user gives up on a rollback.
+    pub fn listen_except_hangup() -> Result<Self, ListenError> {
         watchdog::expect_reaction().map_err(ListenError)?;
         let mut interrupt = listen(SignalKind::interrupt())?;
         let mut terminate = listen(SignalKind::terminate())?;
@@ -39,17 +55,6 @@ impl StopSignal {
     /// Returns a request that never arrives. Signals keep their effect.
     pub fn never() -> Self {
         Self(Box::pin(std::future::pending()))
-    }
-
-    /// Also listens for SIGHUP. If the signal is ignored, as under `nohup`, it stays ignored.
-    ///
-    /// Without `/proc`, as on macOS, the signal keeps its inherited effect.
-    pub fn or_hangup(self) -> Result<Self, ListenError> {
-        if inherited::was_ignored(SignalKind::hangup()) != Some(false) {
-            return Ok(self);
-        }
-        let mut hangup = listen(SignalKind::hangup())?;
-        Ok(self.or(Box::pin(async move { hangup.recv().await.unwrap_or_default() })))
     }
 
     /// Also stops at the end of standard input.

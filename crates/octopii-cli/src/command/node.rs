@@ -55,8 +55,10 @@ pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), F
             let _ = arrived.blocking_send(chunk);
         });
     // Listen for signals before writing to disk, so that a signal during recovery stops the node.
-    let mut stop =
-        if until_eof { StopSignal::listen()?.or_end_of_input() } else { StopSignal::listen()? };
+    let mut stop = StopSignal::listen_except_hangup()?;
+    if until_eof {
+        stop = stop.or_end_of_input();
+    }
     let mut hangup = listen(SignalKind::hangup())?;
     let http = settings.http.clone();
     let builder = OctopiiNode::builder(config.clone())
@@ -113,7 +115,7 @@ pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), F
 /// Keeps further signals from cutting a shutdown short, for as long as a normal one can take.
 async fn ignore_signals(time: Duration) -> Infallible {
     let ignoring = async {
-        while let Ok(stop) = StopSignal::listen() {
+        while let Ok(stop) = StopSignal::listen_except_hangup() {
             stop.0.await;
         }
     };

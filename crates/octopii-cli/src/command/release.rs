@@ -32,16 +32,15 @@ pub(crate) async fn run(
     args: Targeted<ReleaseCommand>,
 ) -> Result<(), Failure> {
     let client = args.target.client(cx)?;
-    let mut stop = StopSignal::listen()?;
     let output = cx.output;
     let releases = context::releases(&client);
     let is_service =
         matches!(args.command, ReleaseCommand::Follow(ReleaseFollow { once: false, .. }));
-    // A signal is the regular end of a follower.
-    let end = if is_service {
-        std::mem::replace(&mut stop, StopSignal::never())
+    // A signal is the regular end of a follower, except that SIGHUP reloads its identity.
+    let (mut stop, end) = if is_service {
+        (StopSignal::never(), StopSignal::listen_except_hangup()?)
     } else {
-        StopSignal::never()
+        (StopSignal::listen()?, StopSignal::never())
     };
     let is_waiting = Cell::new(false);
     let mut running = pin!(async {

@@ -379,8 +379,9 @@ fn a_stopped_sender_cuts_no_command_in_half() {
 }
 
 /// Sends the build `two` to two hosts, and calls `disturb` while the second one runs its command,
-/// which then ends with `result`.
+/// which then ends with `result`. The sender runs under `env` with these `signal_options`.
 fn disturb_last_batch(
+    signal_options: &[&str],
     result: &str,
     disturb: fn(&Home, &mut Running),
 ) -> (Option<i32>, [String; 2]) {
@@ -396,7 +397,9 @@ fn disturb_last_batch(
         "[ $(cat page)${{HOME##*/}} = twoweb2 ] || exit 0; cd; touch begun; until [ -e go ] || [ ! -e begun ]; do sleep 0.05; done; {result}"
     );
     let options = ["--batch", "1", "--undo-on-failure", "--exec-after", &hook];
-    let mut sender = Running::spawn(home.command(&line).args(options).stderr(Stdio::piped()));
+    let mut command = home.program("env", signal_options);
+    command.arg(env!("CARGO_BIN_EXE_octopii")).args(line).args(options);
+    let mut sender = Running::spawn(command.stderr(Stdio::piped()));
     eventually_blocking("the last batch begins", || home.path().join("hosts/web2/begun").exists());
     disturb(&home, &mut sender);
     fs::write(home.path().join("hosts/web2/go"), "").unwrap();
@@ -406,13 +409,38 @@ fn disturb_last_batch(
 
 #[test]
 fn a_signal_does_not_prevent_the_rollback() {
-    let (code, pages) = disturb_last_batch("false", |_, sender| terminate(sender));
+    let (code, pages) = disturb_last_batch(&[], "false", |_, sender| terminate(sender));
     assert_eq!((code, pages), (Some(1), ["one", "one"].map(str::to_owned)));
+}
+
+/// Both the shell and the kernel signal a command whose terminal closes.
+#[cfg(target_os = "linux")]
+#[test]
+fn a_closed_terminal_does_not_prevent_the_rollback() {
+    let (code, pages) = disturb_last_batch(&["--default-signal=HUP"], "false", |_, sender| {
+        signal(sender.child.id(), Signal::HUP);
+        wait_for_log(sender, "waiting for the commands");
+        drop(sender.child.stderr.take());
+        signal(sender.child.id(), Signal::HUP);
+    });
+    assert_eq!((code, pages), (Some(1), ["one", "one"].map(str::to_owned)));
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_closed_terminal_stops_nothing_under_nohup() {
+    let (code, pages) = disturb_last_batch(&["--ignore-signal=HUP"], "true", |_, sender| {
+        let status = fs::read_to_string(format!("/proc/{}/status", sender.child.id())).unwrap();
+        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:\t")).unwrap();
+        assert_eq!(u64::from_str_radix(ignored, 16).unwrap() & 1, 1, "SIGHUP has a handler");
+        signal(sender.child.id(), Signal::HUP);
+    });
+    assert_eq!((code, pages), (Some(0), ["two", "two"].map(str::to_owned)));
 }
 
 #[test]
 fn a_lost_login_is_no_failure_of_the_version() {
-    let (code, pages) = disturb_last_batch("true", |home, _| {
+    let (code, pages) = disturb_last_batch(&[], "true", |home, _| {
         for host in ["web1", "web2"] {
             signal(logins(home, host)[1], Signal::KILL);
         }

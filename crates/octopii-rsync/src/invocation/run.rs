@@ -107,8 +107,7 @@ impl<'a> Run<'a> {
             None => builder,
         };
 
-        let signal =
-            StopSignal::listen().and_then(StopSignal::or_hangup).map_err(ssh::Error::from)?;
+        let signal = StopSignal::listen().map_err(ssh::Error::from)?;
         let stopping = Arc::clone(&self.stopping);
         let mut stop = StopSignal(Box::pin(signal.0.map(move |()| {
             // A file can be past the last check of its transfer, and still wait for its backup.

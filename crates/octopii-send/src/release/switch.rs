@@ -109,7 +109,7 @@ impl<'a> HostRollout<'a> {
         // Half a restart is worse than a whole one. A signal does not prevent a rollback either,
         // because that would leave a broken version in service.
         self.progress.send_modify(|progress| progress.is_stopped = true);
-        *stop = StopSignal::listen()?;
+        *stop = StopSignal::listen_except_hangup()?;
         self.job.emit(Event::Warning(
             "waiting for the commands that are already running on the hosts; send a second \
              signal, such as Ctrl-C, to stop waiting",

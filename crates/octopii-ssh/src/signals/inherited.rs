@@ -4,12 +4,13 @@
 //! listens would get its default effect back in the programs that it starts.
 
 use std::ffi::OsStr;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 use std::sync::LazyLock;
 
 use rustix::fs::{Access, access};
-use tokio::signal::unix::SignalKind;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// `None` without `/proc`, as on macOS.
 static IGNORED_AT_START: LazyLock<Option<SignalSet>> = LazyLock::new(SignalSet::ignored_now);
@@ -25,6 +26,14 @@ pub(super) fn record() {
 /// Returns `None` if that is unknown.
 pub(super) fn was_ignored(signal: SignalKind) -> Option<bool> {
     IGNORED_AT_START.map(|ignored| ignored.contains(signal.as_raw_value()))
+}
+
+/// Listens for SIGHUP, unless the user may have asked to ignore it.
+pub(super) fn listen_for_hangup() -> io::Result<Option<Signal>> {
+    if was_ignored(SignalKind::hangup()) != Some(false) {
+        return Ok(None);
+    }
+    signal(SignalKind::hangup()).map(Some)
 }
 
 /// Returns a command for `program` that ignores the signals that this process has inherited so.

@@ -1,17 +1,19 @@
-//! Ends the process after SIGINT or SIGTERM, where neither the kernel nor the command does.
+//! Ends the process after a signal to stop, where neither the kernel nor the command does.
 //!
 //! The kernel does not end process 1, nor a process that has once listened for the signal. So the
 //! watchdog ends a command that does not react to a signal, or whose output is blocked. It spares
 //! work that [must finish](MustFinish), until a second signal.
 //!
 //! Each signal needs a reaction of its own. A shutdown that hangs therefore ends after a second
-//! signal, unless the command gives that signal a meaning by listening again.
+//! signal, unless the command gives that signal a meaning by listening again. SIGHUP counts only
+//! as a first signal, and only if the command stops at it.
 
 use std::convert::Infallible;
 use std::io;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
@@ -86,6 +88,11 @@ pub(super) fn expect_reaction() -> io::Result<()> {
     start()
 }
 
+/// Records that SIGHUP stops the command too.
+pub(super) fn expect_reaction_to_hangup() {
+    STATE.lock().stops_at_hangup = true;
+}
+
 /// Records that the command has noticed a request to stop.
 pub(crate) fn record_reaction() {
     STATE.lock().record_reaction(Instant::now());
@@ -117,12 +124,16 @@ fn watch(code: u8, on_listening: impl FnOnce()) -> io::Result<Infallible> {
     runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
+        let mut hangup = super::inherited::listen_for_hangup()?;
         on_listening();
         loop {
             let is_stopping = STATE.lock().first_signal.is_some();
             let is_signal = tokio::select! {
                 _ = interrupt.recv() => true,
                 _ = terminate.recv() => true,
+                Some(_) = OptionFuture::from(hangup.as_mut().map(|it| it.recv())) => {
+                    !is_stopping && STATE.lock().stops_at_hangup
+                }
                 () = sleep(POLL), if is_stopping => false,
             };
 
@@ -130,7 +141,7 @@ fn watch(code: u8, on_listening: impl FnOnce()) -> io::Result<Infallible> {
             if is_signal {
                 state.record_signal(Instant::now());
             }
-            if state.check_stuck(Instant::now()) {
+            if state.first_signal.is_some() && state.check_stuck(Instant::now()) {
                 // The lock keeps further work from beginning.
                 std::process::exit(code.into());
             }
@@ -141,6 +152,7 @@ fn watch(code: u8, on_listening: impl FnOnce()) -> io::Result<Infallible> {
 /// What the watchdog knows of the command.
 struct CommandState {
     has_listened: bool,
+    stops_at_hangup: bool,
     /// Number of [`MustFinish`] guards.
     unfinished_work: usize,
     /// Number of [`BlockingOutput`] guards.
@@ -158,6 +170,7 @@ impl CommandState {
     const fn new() -> Self {
         Self {
             has_listened: false,
+            stops_at_hangup: false,
             unfinished_work: 0,
             running_writes: 0,
             first_signal: None,

@@ -30,7 +30,7 @@ pub(super) async fn save(
     path: &Path,
     releases: Option<&Path>,
 ) -> Result<(), Failure> {
-    let stop = StopSignal::listen()?.or_hangup()?;
+    let stop = StopSignal::listen()?;
     let saving = async {
         if path != "-" {
             save_file(client, path, releases)

@@ -33,7 +33,7 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let kv = &client.kv();
     let cannot_run = |e| Failure::failed(format!("cannot run {}: {e}", command[0].display()));
-    let mut stop = StopSignal::listen()?.or_hangup()?;
+    let mut stop = StopSignal::listen()?;
     let descendants = DescendantProcesses::adopt().map_err(cannot_run)?;
     let claim =
         stop.guard(&format!("interrupted while waiting for the {noun}"), claiming).await??;
@@ -123,7 +123,7 @@ async fn run_guarded(
                 () = sleep(ttl / 20) => continue,
                 () = &mut stop.0 => {
                     // The command keeps its claim until it exits, also after further signals.
-                    stop = StopSignal::listen().map_err(io::Error::other)?;
+                    stop = StopSignal::listen_except_hangup().map_err(io::Error::other)?;
                     GuardInstruction::Stop
                 }
                 _ = user1.recv() => GuardInstruction::User1,

@@ -50,7 +50,7 @@ pub(super) async fn run(
     command: &[OsString],
     count: u64,
 ) -> Result<(), Failure> {
-    let mut stop = StopSignal::listen()?.or_hangup()?;
+    let mut stop = StopSignal::listen()?;
     let mut seen = kv.revision().await?;
     let mut pause = None;
     for left in (0..count).rev() {
@@ -137,7 +137,7 @@ async fn run_once(
                 }
                 is_stopping = true;
                 // The wait for the command outlasts further signals.
-                *stop = StopSignal::listen()?;
+                *stop = StopSignal::listen_except_hangup()?;
             }
             _ = ended.recv() => {}
         }
