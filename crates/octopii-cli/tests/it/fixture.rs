@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 pub(crate) use self::followers::adopt_follower;
-pub(crate) use self::unpack::unpack;
+pub(crate) use self::unpack::{adopt_received, unpack};
 use crate::{Home, Running, free_addresses, succeeded};
 
 /// Time after a start for which a node keeps the records of a dead publisher and a dead follower.
@@ -45,7 +45,7 @@ pub(crate) fn assert_same(found: &Value, released: &Value) {
 /// The only member of a cluster. Dropping it kills the process.
 pub(crate) struct Node<'a> {
     pub(crate) home: &'a Home,
-    addr: String,
+    pub(crate) addr: String,
     started: Instant,
     _process: Running,
 }

@@ -22,6 +22,7 @@ mod fixture_0_1_2;
 mod fixture_0_1_3;
 mod fixture_0_1_4;
 mod fixture_0_1_5;
+mod fixture_0_1_6;
 mod gateway;
 mod help;
 mod interrupted;
