@@ -1,7 +1,7 @@
 # Everyday commands; `just` lists them.
 
 # `just full` runs every other recipe as a suite, without arguments. Suites cover what these check.
-not_suites := "default full release-check ci compat-previous stored-data git-install dist dist-check fuzz test-costs reference picture bench*"
+not_suites := "default full release-check ci stored-data git-install dist dist-check fuzz test-costs reference picture bench*"
 
 # Recipes select tests by name where they can. With `-p`, other features apply, and cargo compiles the crates again.
 
@@ -31,7 +31,7 @@ release-check *args:
     [ -z "$(git status --porcelain)" ] || { echo "FAILED: commit your changes first, because a release is a commit"; exit 1; }
     # These would select other binaries, fewer seeds or another profile.
     unset "${!OCTOPII@}" "${!DIST_@}"
-    exec tests/full/run --no-skips --minutes 60 {{args}} ci stored-data compat-previous mutants packages git-install
+    exec tests/full/run --no-skips --minutes 60 {{args}} ci stored-data compat mutants packages git-install
 
 # Run every suite or the named ones, or continue an interrupted run. Takes hours, and most suites need root: `just full ssh soak`
 full *args:
@@ -96,13 +96,9 @@ _test-packages: (_needs "ip" "iproute2") (_has "dpkg-deb")
     rm -rf {{test_packages}}
     DIST_NATIVE_ONLY=1 DIST_OUT={{test_packages}} dist/build
 
-# Check the API, flags, routes, upgrades and transfers against the releases: `just compat ed3d945 cluster`
-compat *releases_and_parts:
-    tests/compat/run {{releases_and_parts}}
-
-# The same against the previous release only
-compat-previous:
-    tests/compat/run previous
+# Check programs, flags, routes, upgrades and transfers against the latest release: `just compat cluster files`
+compat *parts:
+    tests/compat/run {{parts}}
 
 # Open the data that each release has written
 stored-data:

@@ -40,7 +40,6 @@ mod peers;
 mod pull;
 mod pull_by_hand;
 mod random_operations;
-mod released;
 mod releases;
 mod renewals;
 mod replicated;

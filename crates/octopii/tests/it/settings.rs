@@ -59,3 +59,11 @@ fn invalid_settings_leave_no_data_directory() {
     assert!(error.contains("endpoint.keep_alive"), "{error}");
     assert!(!home.path().join("node").exists());
 }
+
+#[test]
+fn bulk_connections_can_be_turned_off() {
+    let home = tempdir().unwrap();
+    let file = home.path().join("octopii.toml");
+    std::fs::write(&file, "[endpoint]\nbulk_tcp = false").unwrap();
+    assert!(!Settings::load(Some(&file)).unwrap().endpoint.bulk_tcp);
+}

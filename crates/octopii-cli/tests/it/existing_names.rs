@@ -1,16 +1,10 @@
-//! Tests of the option values and JSON fields of earlier releases.
-
-// The tests of `octopii` compile the other released examples, but lack `octopii-http`.
-#[allow(warnings, reason = "released code cannot change")]
-#[rustfmt::skip]
-#[path = "../../../octopii/tests/fixtures/examples-2a6c048/greeter.rs"]
-mod greeter_2a6c048;
+//! `recv --existing own`, `update` and `fresh`, and the count of bytes in bulk connections.
 
 use std::fs;
 
 use octopii_testkit::eventually_blocking;
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::{Home, Running, free_addresses, succeeded};
 
@@ -77,19 +71,6 @@ fn fresh_continues_an_interrupted_directory() {
 
     assert_eq!(send(&home, "photos", &address)["name"], "photos");
     assert_eq!(send(&home, "photos", &address)["name"], "photos (1)");
-}
-
-#[test]
-fn results_have_their_earlier_fields() {
-    let home = Home::new();
-    let (mut receiver, address) = prepare(&home, "own");
-    std::os::unix::fs::symlink("a", home.path().join("photos/link")).unwrap();
-    let sent = send(&home, "photos", &address);
-    assert_eq!([&sent["not_done"], &sent["bytes_before"]], [&json!(1), &json!(0)]);
-    assert_eq!(sent["undone"][0]["path"], "link");
-    assert_eq!(sent["travelled"], sent["sent_bytes"].as_u64().unwrap());
-    assert_eq!(receiver.line()["not_done"], 1);
-    assert_eq!(send(&home, "file", &address)["travelled"], 3);
 }
 
 #[test]
