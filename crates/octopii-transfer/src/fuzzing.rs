@@ -299,6 +299,7 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
             sample: Some(digest),
             references: true,
             differences: true,
+            no_replace: true,
         }),
         inode: Some(protocol::inode::Inode {
             mode: 0o4755,

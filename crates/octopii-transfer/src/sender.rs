@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::sender::block_source::{
-    ByteStream, SendSource, StoredContent, StoredSource, StreamContent,
+    ByteStream, SendSource, StoredContent, StoredSource, StreamContent, StreamEnd,
 };
 use crate::sender::content::OutgoingContent;
 use crate::sender::session::{OpenStream, SendSession};
@@ -78,10 +78,11 @@ pub(crate) async fn send_stream(
     shared: Arc<SharedServiceState>,
     addr: SocketAddr,
     bytes: ByteStream,
+    end: StreamEnd,
     plan: TransferPlan,
 ) -> Result<Receipt, TransferError> {
     plan.check()?;
-    let mut content = StreamContent::new(shared.executor.clone(), bytes);
+    let mut content = StreamContent::new(shared.executor.clone(), bytes, end);
     run(SendSession::new(shared, addr, plan, None, Instant::now()), &mut content).await.result
 }
 

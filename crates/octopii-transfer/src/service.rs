@@ -267,8 +267,8 @@ impl Transfer {
                     let outcomes = self.distribute(chunk, peers, plan).await;
                     return outcomes.into_iter().map(|outcome| outcome.result).collect();
                 }
-                (Ok(ResolvedSource::Stream(bytes)), &[addr]) => {
-                    return vec![self.run(sender::send_stream(shared, addr, bytes, plan)).await];
+                (Ok(ResolvedSource::Stream(bytes, end)), &[addr]) => {
+                    return vec![self.run(sender::send_stream(shared, addr, bytes, end, plan)).await];
                 }
                 (Ok(ResolvedSource::Directory(dir)), _) if plan.quorum.is_none() => {
                     let peers = peers.into_iter().map(|addr| (addr, plan.clone())).collect();
@@ -278,7 +278,7 @@ impl Transfer {
                 (Ok(ResolvedSource::Directory(_)), _) => {
                     invalid("a directory cannot be sent with a quorum: wait for all peers instead")
                 }
-                (Ok(ResolvedSource::Stream(_)), _) => invalid(
+                (Ok(ResolvedSource::Stream(..)), _) => invalid(
                     "a stream can be read only once: send it to one peer, or save it to a file \
                      first",
                 ),

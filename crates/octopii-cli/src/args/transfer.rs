@@ -64,14 +64,15 @@ pub(crate) struct SendArgs {
     #[arg(long, value_name = "N", conflicts_with = "watch", help_heading = PEERS)]
     pub(crate) quorum: Option<NonZeroUsize>,
     /// Send standard input as a file to one destination. The PATH argument is then the name that
-    /// the file gets there. Prefer --exec: with --stdin, Octopii cannot tell whether the program
-    /// that writes to the pipe has failed
+    /// the file gets there. Prefer --exec: Octopii cannot tell whether the program that writes to a
+    /// pipe has failed. Without --force, a pipe therefore replaces no file, and must not be empty
     #[arg(long, conflicts_with_all = ["watch", "exclude_from", "include_from", "files_from", "dry_run"],
           help_heading = STREAMS)]
     pub(crate) stdin: bool,
     /// Run a shell command, and send its output as a file to one destination. The PATH argument is
     /// then the name that the file gets there. The receiver keeps the file only if the command
-    /// succeeds. If the command is a pipeline, every part of the pipeline must succeed
+    /// succeeds. The command stops at its first failed step, as with `set -e`, and every part of a
+    /// pipeline must succeed
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["stdin", "watch", "exclude_from", "include_from", "files_from", "dry_run"],
           help_heading = STREAMS)]
     pub(crate) exec: Option<OsString>,

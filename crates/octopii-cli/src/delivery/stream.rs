@@ -1,7 +1,8 @@
 //! Streams of `octopii send`: standard input, and the output of a command.
 //!
 //! A pipe ends in the same way whether its writer has finished or was killed. The peer names the
-//! file at the end of the stream, so the streams here end only when they count as complete.
+//! file at the end of the stream, so the streams here end only when they count as complete. Nothing
+//! shows that for a pipe on standard input, which therefore replaces no file.
 
 use std::ffi::{OsStr, OsString};
 use std::future::{pending, ready};
@@ -16,11 +17,13 @@ use octopii::transfer::Source;
 use octopii_send::internal::{self as send, StreamSource};
 use octopii_ssh::internal::command_with_inherited_signals;
 use octopii_ssh::internal::{StopSignal, TICKET_VARIABLE};
+use rustix::fs::{FileType, fstat};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::args::SendArgs;
 use crate::exit::Failure;
 use crate::process::huge_pages;
 
@@ -35,7 +38,8 @@ const SHELLS: [&str; 2] = ["bash", "/bin/sh"];
 /// Origin of a stream.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum StreamProducer {
-    Stdin,
+    /// Standard input. It counts as complete if it is a file, or if the user says so.
+    Stdin { is_complete: bool },
     Command { shell: &'static str, has_pipefail: bool, script: OsString },
 }
 
@@ -51,11 +55,11 @@ type ProducerExit = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
 impl StreamProducer {
     /// Returns `None` if the command sends files.
-    pub(crate) fn of(exec: Option<&OsStr>, is_stdin: bool) -> Result<Option<Self>, Failure> {
-        match exec {
-            Some(script) => Self::command(script, &SHELLS).map(Some),
-            None => Ok(is_stdin.then_some(Self::Stdin)),
+    pub(crate) fn of(args: &SendArgs) -> Result<Option<Self>, Failure> {
+        if let Some(script) = &args.exec {
+            return Self::command(script, &SHELLS).map(Some);
         }
+        Ok(args.stdin.then(|| Self::Stdin { is_complete: args.force || is_stdin_stored() }))
     }
 
     fn command(script: &OsStr, shells: &[&'static str]) -> Result<Self, Failure> {
@@ -85,7 +89,7 @@ impl StreamProducer {
     fn start(self) -> Result<ProducerStream, Failure> {
         let stop = StopSignal::listen()?;
         let (bytes, ended): (Pin<Box<dyn AsyncRead + Send>>, ProducerExit) = match self {
-            Self::Stdin => (Box::pin(tokio::io::stdin()), Box::pin(ready(Ok(())))),
+            Self::Stdin { .. } => (Box::pin(tokio::io::stdin()), Box::pin(ready(Ok(())))),
             Self::Command { shell, has_pipefail, script } => {
                 let started = ShellProcess::spawn(shell, has_pipefail, &script);
                 let (shell, output) =
@@ -106,13 +110,23 @@ impl StreamProducer {
     }
 }
 
+/// Returns whether standard input is a file or a disk, whose end depends on no other program.
+fn is_stdin_stored() -> bool {
+    let kind = fstat(io::stdin()).map(|found| FileType::from_raw_mode(found.st_mode));
+    matches!(kind, Ok(FileType::RegularFile | FileType::BlockDevice))
+}
+
 impl StreamSource for StreamProducer {
     fn open(&self) -> Result<Source, send::Error> {
-        self.clone().start().map(Source::stream).map_err(send::Error::failed)
+        let stream = self.clone().start().map_err(send::Error::failed)?;
+        Ok(match self {
+            Self::Stdin { is_complete: false } => Source::pipe(stream),
+            _ => Source::stream(stream),
+        })
     }
 
     fn is_repeatable(&self) -> bool {
-        *self != Self::Stdin
+        !matches!(self, Self::Stdin { .. })
     }
 }
 
@@ -149,6 +163,8 @@ impl ShellProcess {
         script: &OsStr,
     ) -> io::Result<(Self, pipe::Receiver)> {
         let mut command = command_with_inherited_signals(shell);
+        // The exit code of `dump; echo done` would be that of its last step.
+        command.arg("-e");
         if has_pipefail {
             command.args(["-o", "pipefail"]);
         }

@@ -46,6 +46,7 @@ const FLAG_SAMPLE: u8 = 2;
 const FLAG_REFERENCES: u8 = 4;
 const FLAG_INODE: u8 = 8;
 const FLAG_DIFFERENCES: u8 = 16;
+const FLAG_NO_REPLACE: u8 = 32;
 
 /// First message of the sender.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,6 +86,8 @@ pub(crate) struct OfferExtension {
     pub(crate) references: bool,
     /// Whether blocks can be differences from an older version that the receiver has.
     pub(crate) differences: bool,
+    /// Whether the content can be incomplete without an error, so that it must replace no file.
+    pub(crate) no_replace: bool,
 }
 
 /// Identifies one version of a source at one receiver, across transfers.
@@ -167,7 +170,7 @@ pub(crate) fn offer(offer: &OfferBody) -> Vec<u8> {
             ],
         );
         put(out, &[&relay.map(|key| key.0), &resume.map(|key| key.0), stored]);
-        if let Some(OfferExtension { attributes, sample, references, differences }) =
+        if let Some(OfferExtension { attributes, sample, references, differences, no_replace }) =
             offer.extension
         {
             let flags = flags(&[
@@ -175,6 +178,7 @@ pub(crate) fn offer(offer: &OfferBody) -> Vec<u8> {
                 (sample.is_some(), FLAG_SAMPLE),
                 (references, FLAG_REFERENCES),
                 (differences, FLAG_DIFFERENCES),
+                (no_replace, FLAG_NO_REPLACE),
                 (offer.inode.is_some(), FLAG_INODE),
             ]);
             let (mode, modified) = attributes.unzip();
@@ -251,11 +255,12 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
 }
 
 fn decode_extension(r: &mut BodyReader<'_>) -> Result<(OfferExtension, Option<Inode>), Malformed> {
-    let known = FLAG_ATTRIBUTES | FLAG_SAMPLE | FLAG_REFERENCES | FLAG_INODE | FLAG_DIFFERENCES;
+    let known = FLAG_ATTRIBUTES | FLAG_SAMPLE | FLAG_REFERENCES | FLAG_INODE | FLAG_DIFFERENCES | FLAG_NO_REPLACE;
     let flags = r.flags(known, "the request that opens a transfer has unknown extension flags")?;
     let references = flags & FLAG_REFERENCES != 0;
     let differences = flags & FLAG_DIFFERENCES != 0;
-    let mut extension = OfferExtension { references, differences, ..OfferExtension::default() };
+    let no_replace = flags & FLAG_NO_REPLACE != 0;
+    let mut extension = OfferExtension { references, differences, no_replace, ..OfferExtension::default() };
     if flags & FLAG_ATTRIBUTES != 0 {
         extension.attributes = Some((r.mode()?, r.time()?));
     }

@@ -157,6 +157,7 @@ fn extension_has_the_documented_bytes() {
         sample: Some(Digest([7; 32])),
         references: true,
         differences: false,
+        no_replace: false,
     };
     let extended = OfferBody { extension: Some(extension), ..sample_offer() };
     let bytes = offer(&extended);

@@ -187,7 +187,10 @@ impl AdmittedOffer {
             would_correct(&*shared.resources.vfs, path, offer.size, &stated)
         });
 
-        let destination = policy.accept(offer)?;
+        let mut destination = policy.accept(offer)?;
+        if body.extension.is_some_and(|extension| extension.no_replace) {
+            forbid_replacing(&*shared.resources.vfs, &mut destination)?;
+        }
         // A directory cleans up after itself, when it knows which files it has continued.
         if let Destination::File { dir, .. } = &destination
             && shared.parents(offer).is_none()
@@ -338,6 +341,26 @@ impl AdmittedOffer {
         tracing::debug!(id = %self.offer.id, "cannot receive: {error}");
         error.to_peer()
     }
+}
+
+/// Keeps content that may be incomplete from replacing a file, also one that appears during the
+/// transfer. Blocks.
+fn forbid_replacing(vfs: &dyn Vfs, destination: &mut Destination) -> Result<(), Refusal> {
+    let Destination::File { dir, name, existing: existing @ Existing::Replace } = destination else {
+        return Ok(());
+    };
+    // The name comes from the sender, who must learn nothing about other directories.
+    check_destination_name(name).map_err(|error| error.to_peer())?;
+    let found = vfs.metadata(&dir.join(decode_name(name)));
+    if found.is_ok_and(|found| found.kind == FileKind::File) {
+        return Err(Refusal::new(
+            FailureCode::Exists,
+            "the file exists, and a pipe cannot report that its writer has failed: run the writer \
+             with --exec, choose a new name, or add --force to replace the file anyway",
+        ));
+    }
+    *existing = Existing::Refuse;
+    Ok(())
 }
 
 /// Answers that `file` can have the content already. The sender then compares the digest.

@@ -270,10 +270,23 @@ impl OutgoingContent for StoredContent {
     }
 }
 
+const EMPTY_PIPE: &str = "the pipe is empty, so its writer may have failed: run the writer with \
+    --exec, which checks its exit code, or add --force to send an empty file";
+
+/// What the end of a stream means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StreamEnd {
+    /// The content is complete, because the reader reports every failure.
+    Complete,
+    /// The writer has finished or has failed. The stream must not be empty, and replaces no file.
+    Unconfirmed,
+}
+
 /// A stream. It is read once, and its latest blocks stay in memory.
 pub(crate) struct StreamContent {
     executor: Executor,
     bytes: Option<ByteStream>,
+    end: StreamEnd,
     recent: Arc<RecentBlocks>,
 }
 
@@ -282,13 +295,15 @@ pub(crate) struct StreamContent {
 struct RecentBlocks(Mutex<VecDeque<Block>>);
 
 impl StreamContent {
-    pub(crate) fn new(executor: Executor, bytes: ByteStream) -> Self {
-        Self { executor, bytes: Some(bytes), recent: Arc::default() }
+    pub(crate) fn new(executor: Executor, bytes: ByteStream, end: StreamEnd) -> Self {
+        Self { executor, bytes: Some(bytes), end, recent: Arc::default() }
     }
 }
 
 impl OutgoingContent for StreamContent {
-    fn describe(&mut self, _receiver: NodeId, _offer: &mut OfferBody) {}
+    fn describe(&mut self, _receiver: NodeId, offer: &mut OfferBody) {
+        offer.extension.get_or_insert_default().no_replace = self.end == StreamEnd::Unconfirmed;
+    }
 
     fn start(
         &mut self,
@@ -301,7 +316,8 @@ impl OutgoingContent for StreamContent {
             };
             let executor = self.executor.clone();
             let recent = Arc::clone(&self.recent);
-            let read = |blocks| read_stream(executor, bytes, recent, blocks);
+            let end = self.end;
+            let read = |blocks| read_stream(executor, bytes, end, recent, blocks);
             Ok(Some(BlockQueue::start(&self.executor, read, None, verified)))
         })
     }
@@ -427,6 +443,7 @@ async fn read_stored(
 async fn read_stream(
     executor: Executor,
     mut bytes: ByteStream,
+    end: StreamEnd,
     recent: Arc<RecentBlocks>,
     blocks: mpsc::Sender<Block>,
 ) -> Result<SizeAndDigest, TransferError> {
@@ -453,6 +470,10 @@ async fn read_stream(
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(e) => return Err(TransferError::Stream(Arc::new(e))),
             }
+        }
+        if filled == 0 && offset == 0 && end == StreamEnd::Unconfirmed {
+            let empty = std::io::Error::new(std::io::ErrorKind::UnexpectedEof, EMPTY_PIPE);
+            return Err(TransferError::Stream(Arc::new(empty)));
         }
         if filled == 0 {
             return Ok((offset, Digest(hasher.digest())));

@@ -10,7 +10,7 @@ use tokio::io::AsyncRead;
 
 use crate::directory::sender::source_dir::SourceDir;
 use crate::plan::copy_links::CopyLinks;
-use crate::sender::block_source::{ByteStream, SendSource};
+use crate::sender::block_source::{ByteStream, SendSource, StreamEnd};
 use crate::shared::SharedServiceState;
 use crate::{ChunkSource, SharedDir, TransferError};
 
@@ -20,25 +20,32 @@ pub struct Source(SourceKind);
 enum SourceKind {
     Path(PathBuf),
     Chunk(ChunkSource),
-    Stream(ByteStream),
+    Stream(ByteStream, StreamEnd),
     Shared(SharedDir, PathBuf),
 }
 
 /// Content of a known kind.
 pub(super) enum ResolvedSource {
     Chunk(SendSource),
-    Stream(ByteStream),
+    Stream(ByteStream, StreamEnd),
     Directory(SourceDir),
 }
 
 impl Source {
-    /// Sends a stream of unknown length, for example standard input, to one peer. Give it a
+    /// Sends a stream of unknown length to one peer. Give it a
     /// [name](crate::TransferPlan::name).
     ///
     /// The stream is read once, so its transfer is neither retried nor resumed. If the content is
-    /// incomplete, the reader must return an error.
+    /// incomplete, the reader must return an error. If it cannot, use [`pipe`](Self::pipe).
     pub fn stream(reader: impl AsyncRead + Send + 'static) -> Self {
-        Self(SourceKind::Stream(Box::pin(reader)))
+        Self(SourceKind::Stream(Box::pin(reader), StreamEnd::Complete))
+    }
+
+    /// Like [`stream`](Self::stream), for a reader that also ends normally if its writer fails,
+    /// such as standard input. The transfer fails if the stream is empty, or if it would replace a
+    /// file. Receivers before version 0.2.0 replace the file all the same.
+    pub fn pipe(reader: impl AsyncRead + Send + 'static) -> Self {
+        Self(SourceKind::Stream(Box::pin(reader), StreamEnd::Unconfirmed))
     }
 
     /// Sends the file or directory at `path` below `dir`. No link can lead the transfer out of
@@ -97,7 +104,7 @@ impl Source {
                 ));
             }
             SourceKind::Chunk(chunk) => return Ok(ResolvedSource::Chunk(SendSource::Chunk(chunk))),
-            SourceKind::Stream(bytes) => return Ok(ResolvedSource::Stream(bytes)),
+            SourceKind::Stream(bytes, end) => return Ok(ResolvedSource::Stream(bytes, end)),
         };
         let looking = shared.executor.run(async move { executor.blocking(look).await });
         looking.await.unwrap_or(Err(TransferError::ShuttingDown))
@@ -120,7 +127,7 @@ impl fmt::Debug for Source {
                 write!(f, "{path:?}")
             }
             SourceKind::Chunk(ChunkSource::Memory(bytes)) => write!(f, "{} bytes", bytes.len()),
-            SourceKind::Stream(_) => f.write_str("stream"),
+            SourceKind::Stream(..) => f.write_str("stream"),
         }
     }
 }

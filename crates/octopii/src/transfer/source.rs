@@ -6,7 +6,7 @@ use tokio::io::AsyncRead;
 pub struct Source(pub(super) octopii_transfer::Source);
 
 impl Source {
-    /// Sends a stream of unknown length, for example standard input, to one peer. Set its name with
+    /// Sends a stream of unknown length to one peer. Set its name with
     /// [`Transfer::name`](super::Transfer::name).
     ///
     /// The stream is read once, on Octopii's threads. If the transfer is interrupted, it can
@@ -14,9 +14,20 @@ impl Source {
     /// damaged blocks. The reader can be silent for any time.
     ///
     /// The receiver gives the file its final name when the reader reaches its end. If the content
-    /// is incomplete, the reader must return an error instead.
+    /// is incomplete, the reader must return an error instead. If it cannot, use
+    /// [`pipe`](Self::pipe).
     pub fn stream(reader: impl AsyncRead + Send + 'static) -> Self {
         Self(octopii_transfer::Source::stream(reader))
+    }
+
+    /// Like [`stream`](Self::stream), for a reader that also ends normally if its writer fails,
+    /// such as standard input or the output of a child process.
+    ///
+    /// The content may be incomplete, so it replaces no file. A receiver that would do so refuses
+    /// the transfer with [`FailureCode::Exists`](super::FailureCode::Exists) before anything is
+    /// read, unless its version is below 0.2.0. An empty pipe fails too.
+    pub fn pipe(reader: impl AsyncRead + Send + 'static) -> Self {
+        Self(octopii_transfer::Source::pipe(reader))
     }
 
     /// See [`octopii_transfer::Source::view`].

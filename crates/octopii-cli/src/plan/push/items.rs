@@ -33,7 +33,7 @@ pub(super) fn local_items(
     receivers: usize,
     output: Output,
 ) -> Result<Vec<SendItem>, Failure> {
-    if let Some(producer) = StreamProducer::of(args.exec.as_deref(), args.stdin)? {
+    if let Some(producer) = StreamProducer::of(args)? {
         return Ok(vec![stream_item(&paths, producer, options.clone(), receivers)?]);
     }
 
@@ -141,7 +141,7 @@ fn stream_item(
     receivers: usize,
 ) -> Result<SendItem, Failure> {
     let (option, what) = match producer {
-        StreamProducer::Stdin => ("--stdin", "standard input"),
+        StreamProducer::Stdin { .. } => ("--stdin", "standard input"),
         StreamProducer::Command { .. } => ("--exec", "the output of a command"),
     };
     let [name] = names else {

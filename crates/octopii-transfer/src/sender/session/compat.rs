@@ -1,8 +1,8 @@
 //! What the receiver of a chunk can do, and fallbacks for older receivers.
 //!
 //! The sender first offers everything. An older receiver refuses an offer that it cannot parse, and
-//! the sender then repeats the offer with less: first without the fields that version 0.1.0 lacks,
-//! then in the first version of the format.
+//! the sender then repeats the offer with less: first without the features of later versions, then
+//! in the first version of the format.
 
 use std::net::SocketAddr;
 
@@ -19,12 +19,14 @@ pub(super) struct ChunkCapabilities {
     accepts_features: bool,
 }
 
-/// The features of one offer that version 0.1.0 lacks.
+/// The features of one offer that version 0.1.0 lacks. Only a pipe has the last one, which came
+/// with version 0.2.0, and a pipe has none of the others.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct OfferFeatures {
     pub(super) has_inode: bool,
     pub(super) has_differences: bool,
     has_compressed_relay: bool,
+    has_no_replace: bool,
 }
 
 impl ChunkCapabilities {
@@ -65,12 +67,16 @@ impl ChunkCapabilities {
         if !self.accepts_features {
             offer.inode = None;
             offer.compressed &= offer.relay.is_none();
-            offer.extension.iter_mut().for_each(|extension| extension.differences = false);
+            if let Some(extension) = &mut offer.extension {
+                extension.differences = false;
+                extension.no_replace = false;
+            }
         }
         let features = OfferFeatures {
             has_inode: offer.inode.is_some(),
             has_differences: offer.extension.is_some_and(|extension| extension.differences),
             has_compressed_relay: offer.relay.is_some() && offer.compressed,
+            has_no_replace: offer.extension.is_some_and(|extension| extension.no_replace),
         };
         offer.extension = self.accepts_extension.then_some(offer.extension.unwrap_or_default());
         features
@@ -79,7 +85,7 @@ impl ChunkCapabilities {
 
 impl OfferFeatures {
     fn has_any(self) -> bool {
-        self.has_inode || self.has_differences || self.has_compressed_relay
+        self.has_inode || self.has_differences || self.has_compressed_relay || self.has_no_replace
     }
 }
 
