@@ -27,6 +27,7 @@ use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser};
 use clap::{Args as ClapArgs, Parser, Subcommand};
 use octopii::{Address, Client, network};
 use octopii_ssh::internal::Transport;
+use octopii_ssh::internal::paths::LinkPolicy;
 
 pub(crate) use self::client::{CallArgs, KvCommand};
 pub(crate) use self::cluster::{ClusterCommand, MemberName, TokenCommand};
@@ -137,6 +138,26 @@ impl Command {
         (listens, transport.unwrap_or_default().into())
     }
 
+    /// Returns the symbolic links that the command follows as root. A command that copies no files
+    /// follows all.
+    pub(crate) fn link_policy(&self) -> LinkPolicy {
+        match self {
+            Self::Send(SendArgs { transfer, .. }) | Self::Get(GetArgs { transfer, .. }) => {
+                transfer.ssh.followed.policy()
+            }
+            Self::Ls(ls) => ls.ssh.followed.policy(),
+            Self::Recv(recv) => recv.followed.policy(),
+            Self::Share(share) => share.followed.policy(),
+            Self::Release(release) => match &release.command {
+                ReleaseCommand::Put(put) => put.followed.policy(),
+                ReleaseCommand::Follow(follow) => follow.followed.policy(),
+                ReleaseCommand::Get { followed, .. } => followed.policy(),
+                _ => LinkPolicy::Insecure,
+            },
+            _ => LinkPolicy::Insecure,
+        }
+    }
+
     /// Returns whether the command asks the nodes that `octopii up` starts.
     pub(crate) fn asks_local_nodes(&self) -> bool {
         let (Self::Kv(Targeted { target, .. })
@@ -167,6 +188,20 @@ pub(crate) struct TransportArgs {
     /// when UDP does not work [default: auto]
     #[arg(long, value_name = "KIND", env = "OCTOPII_TRANSPORT", global = true, value_parser = ssh::transport_among(&["auto", "udp", "tcp"]))]
     pub(crate) transport: Option<Transport>,
+}
+
+#[derive(Debug, Clone, Copy, ClapArgs)]
+pub(crate) struct LinkPolicyArgs {
+    /// As root: also follow a symbolic link that belongs to another user who does not own its
+    /// target. That user can then redirect the command to any path
+    #[arg(long, help_heading = transfer::METADATA)]
+    insecure_links: bool,
+}
+
+impl LinkPolicyArgs {
+    pub(crate) fn policy(self) -> LinkPolicy {
+        LinkPolicy::new(self.insecure_links)
+    }
 }
 
 #[derive(Debug, Clone, ClapArgs)]

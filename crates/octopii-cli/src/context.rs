@@ -12,7 +12,6 @@ use octopii::internal::{temporary_config, transfer_options};
 use octopii::network::client_bind_address;
 use octopii::release::Releases;
 use octopii::transfer::display_path;
-use octopii::vfs::RealVfs;
 use octopii::{
     Address, Advice, Client, Code, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode,
     OctopiiRuntime, Settings,
@@ -20,6 +19,7 @@ use octopii::{
 use octopii_http::internal::HttpPort;
 use octopii_http::{HttpError, HttpServer};
 use octopii_ssh::internal::MustFinish;
+use octopii_ssh::internal::paths::LinkPolicy;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -41,6 +41,8 @@ pub(crate) struct CommandContext {
     pub(crate) output: Output,
     /// For the clients and the temporary nodes.
     pub(crate) settings: Settings,
+    /// The symbolic links that the temporary nodes follow.
+    pub(crate) links: LinkPolicy,
     pub(crate) http: Option<HttpServer>,
     /// The HTTP port while the node starts.
     early_port: Option<Result<HttpPort, HttpError>>,
@@ -56,6 +58,7 @@ impl CommandContext {
             runtime,
             output,
             settings: Settings::default(),
+            links: LinkPolicy::Checked,
             http: None,
             early_port: None,
             nodes: Vec::new(),
@@ -162,7 +165,9 @@ impl CommandContext {
         config.identity = source.unwrap_or(config.identity);
         config.transfer.min_free_space = min_free_space;
         self.dirs.push(dir);
-        Ok(OctopiiNode::builder(config)
+        Ok(self
+            .links
+            .restrict(OctopiiNode::builder(config))
             .settings(self.settings.clone())
             .temporary_data_dir()
             .defer_sweeps())
@@ -232,6 +237,6 @@ impl CommandContext {
     }
 }
 
-pub(crate) fn releases(client: &Client) -> Releases {
-    client.releases_on(RealVfs::shared(), transfer_options())
+pub(crate) fn releases(client: &Client, links: LinkPolicy) -> Releases {
+    client.releases_on(links.vfs(), transfer_options())
 }

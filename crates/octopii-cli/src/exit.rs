@@ -132,6 +132,7 @@ impl From<send::Error> for Failure {
     fn from(error: send::Error) -> Self {
         let kind = match error.kind() {
             send::ErrorKind::Failed => FailureKind::Failed,
+            send::ErrorKind::Usage => FailureKind::Usage,
             send::ErrorKind::Unknown => FailureKind::Unknown,
             send::ErrorKind::Unreachable => FailureKind::Unreachable,
             send::ErrorKind::Stopped => FailureKind::Stopped,

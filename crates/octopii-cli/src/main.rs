@@ -132,6 +132,9 @@ fn main() -> ExitCode {
         _ => output,
     };
     let outcome = prepared.and_then(|()| orphans::reap_during(|| run(output, args.command)));
+    if outcome.is_ok() && is_transfer {
+        confirm_success(output);
+    }
     log::print_repeated();
     log::STDOUT.drain(log::LAST_WAIT);
     match &outcome {
@@ -142,6 +145,14 @@ fn main() -> ExitCode {
     }
     log::STDERR.drain(log::LAST_WAIT);
     outcome.map_or_else(|failure| failure.code.into(), |()| ExitCode::SUCCESS)
+}
+
+/// Prints a last object, if the caller asks for it. A program that ignores SIGCHLD, or reaps all
+/// its children, cannot read the exit code.
+fn confirm_success(output: Output) {
+    if std::env::var_os("OCTOPII_CONFIRM").is_some() {
+        output.quiet(false).object(&serde_json::json!({ "event": "succeeded" }));
+    }
 }
 
 fn end_on_signals(is_rsync: bool) -> Result<(), Failure> {
@@ -157,6 +168,7 @@ fn run(output: Output, command: Command) -> Result<(), Failure> {
     let mut cx = CommandContext::new(runtime.clone(), output);
     (cx.settings.endpoint.tcp, cx.settings.endpoint.transport) = command.network();
     cx.settings.endpoint.listens_for_bulk = command.listens_for_bulk();
+    cx.links = command.link_policy();
     let asks_local_nodes = command.asks_local_nodes();
     let outcome = runtime.block_on(async {
         survive_file_size_limit()?;

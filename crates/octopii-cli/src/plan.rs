@@ -8,6 +8,7 @@
 //! is also part of the host's task.
 
 mod list;
+pub(crate) mod mistakes;
 mod patterns;
 mod pull;
 mod push;
@@ -21,6 +22,7 @@ use std::path::Path;
 
 use octopii::transfer::{Exclude, PairingOptions, Ticket, TicketUse, TransferPlan};
 use octopii::{Address, NodeId};
+use octopii_ssh::internal::paths::LinkPolicy;
 use octopii_ssh::internal::{
     HostPath, LaunchMethod, LoginTimeout, SILENCE, SessionPlan, Task, Transport, this_machine,
 };
@@ -63,8 +65,12 @@ impl<C> Plan<C> {
 }
 
 /// Returns the patterns for the entries of a source. A file has none.
-pub(crate) fn excluded_inside(args: &[PatternArg], source: &Path) -> Result<Exclude, Failure> {
-    let patterns = patterns::FilterPatterns::read(args)?;
+pub(crate) fn excluded_inside(
+    args: &[PatternArg],
+    source: &Path,
+    links: LinkPolicy,
+) -> Result<Exclude, Failure> {
+    let patterns = patterns::FilterPatterns::read(args, &[source.to_owned()], links)?;
     if source.is_dir() { patterns.inside(source, true) } else { Ok(Exclude::default()) }
 }
 
@@ -111,6 +117,8 @@ fn over_ssh(
         task,
         file: None,
         more: Vec::new(),
+        links: args.followed.policy(),
+        suspects: Vec::new(),
         job: Vec::new(),
         launch: LaunchMethod::Script,
         timeout: timeout.map_or(LoginTimeout::Default, LoginTimeout::AtMost),

@@ -190,7 +190,8 @@ impl PairingPlan {
             self.ticket.is_none() && cx.settings.endpoint.transport == Transport::Tcp;
         let pairing = match &self.ticket {
             Some(ticket) => {
-                Pairing::join_with(runtime, ticket, options, &cx.settings).boxed_local()
+                Pairing::join_on(runtime, ticket, options, &cx.settings, cx.links.vfs())
+                    .boxed_local()
             }
             None => Pairing::issue_for(
                 self.lifetime,
@@ -199,6 +200,7 @@ impl PairingPlan {
                 options,
                 &advertised,
                 &cx.settings,
+                cx.links.vfs(),
             )
             .boxed_local(),
         };

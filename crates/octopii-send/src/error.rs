@@ -21,6 +21,8 @@ pub struct Error {
 pub enum ErrorKind {
     /// Any other cause.
     Failed = 1,
+    /// A host has found a mistake in the command line.
+    Usage = 2,
     /// A peer may have stored everything, but its acknowledgement is missing.
     Unknown = 3,
     /// No peer has answered.
@@ -116,6 +118,7 @@ impl From<ssh::Error> for Error {
             ssh::ErrorKind::Unreachable => ErrorKind::Unreachable,
             ssh::ErrorKind::TimedOut => ErrorKind::Unknown,
             ssh::ErrorKind::Stopped => ErrorKind::Stopped,
+            ssh::ErrorKind::Usage => ErrorKind::Usage,
             ssh::ErrorKind::Failed => ErrorKind::Failed,
         };
         Self::new(kind, error)

@@ -57,6 +57,8 @@ impl Delegation {
             task: Task::ReceiveFrom(ReceivePermissions::default()),
             file: None,
             more: Vec::new(),
+            links: config.links,
+            suspects: Vec::new(),
             job: Vec::new(),
             launch: LaunchMethod::Script,
             program: Default::default(),

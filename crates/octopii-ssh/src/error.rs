@@ -23,6 +23,8 @@ pub enum ErrorKind {
     Unreachable,
     /// The host has not answered within the user's time limit.
     TimedOut,
+    /// The command line has a mistake, so the host has done nothing.
+    Usage,
     /// A signal has stopped the command.
     Stopped,
     /// Any other cause.
@@ -37,6 +39,10 @@ impl Error {
 
     pub(crate) fn failed(message: impl fmt::Display) -> Self {
         Self::new(ErrorKind::Failed, message)
+    }
+
+    pub(crate) fn usage(message: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::Usage, message)
     }
 
     pub(crate) fn unreachable(message: impl fmt::Display) -> Self {

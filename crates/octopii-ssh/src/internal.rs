@@ -36,12 +36,9 @@ pub use crate::upload::binary::{FileDigest, measure};
 pub mod paths {
     //! Checks of the paths that a user has typed.
 
-    pub use crate::paths::advice::{
-        ADVICE, and_more, warn_of_followed_links, warn_of_foreign_links,
-    };
-    pub use crate::paths::foreign_links::{
-        ForeignLink, MAX_LINKS, ResolveError, replaced, resolve, status_without_links,
-    };
+    pub use crate::paths::advice::{ADVICE, and_more, warn_of_followed_links};
+    pub use crate::paths::foreign_links::{ForeignLink, LinkPolicy, MAX_LINKS, replaced};
+    pub use crate::paths::mistakes::SuspectPattern;
     pub use crate::paths::shell::{WILDCARDS, expand_home, quoted};
 }
 

@@ -43,6 +43,8 @@ use super::machine::questions::has_terminal;
 use super::machine::ssh::is_openssh;
 use super::node::tunnel::Tunnel;
 use super::paths::address::HostPath;
+use super::paths::foreign_links::LinkPolicy;
+use super::paths::mistakes::SuspectPattern;
 use super::protocol::channel::{SshChannel, unexpected};
 use super::protocol::message::{Message, PORT_WAIT, Request, Started, Task, VERSION};
 use super::protocol::transport::Transport;
@@ -83,6 +85,10 @@ pub struct SessionPlan {
     pub file: Option<OsString>,
     /// Further paths that the only host is asked to share.
     pub more: Vec<OsString>,
+    /// The symbolic links that root follows, on this machine and on the hosts.
+    pub links: LinkPolicy,
+    /// The patterns that each host compares with its path.
+    pub suspects: Vec<SuspectPattern>,
     /// The details of the task, if it has any.
     pub job: Vec<u8>,
     /// How each host starts the remote side.
@@ -276,6 +282,11 @@ impl LoginManager {
                 drop(channel);
                 process.end().await;
                 return Err(Error::failed(format!("{login}: {reason}")));
+            }
+            Ok(Message::Mistake(reason)) => {
+                drop(channel);
+                process.end().await;
+                return Err(Error::usage(format!("{login}: {reason}")));
             }
             Ok(_) => unexpected(),
             Err(error) => error,

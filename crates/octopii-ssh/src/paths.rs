@@ -5,5 +5,7 @@
 
 pub(super) mod address;
 pub(crate) mod advice;
+mod checked_vfs;
 pub(crate) mod foreign_links;
+pub(crate) mod mistakes;
 pub(crate) mod shell;

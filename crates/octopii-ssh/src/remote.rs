@@ -31,7 +31,7 @@ use tokio::task::JoinSet;
 
 pub use self::jobs::{AfterSwitch, JobHandler};
 use self::probes::HolePuncher;
-use super::error::Error;
+use super::error::{Error, ErrorKind};
 use super::machine::real::this_machine;
 use super::machine::{Machine, Superseded};
 use super::protocol::channel::{BoxedReader, BoxedWriter, SshChannel, enlarge, queue, unexpected};
@@ -159,7 +159,11 @@ impl<'a> RemoteSide<'a> {
 
 /// Tells the command why the remote side cannot do its task.
 async fn refuse(mut channel: SshChannel, error: &Error) -> Result<(), Error> {
-    channel.send(&Message::Failed(error.to_string()), &[]).await.map_err(Error::failed)
+    let message = match error.kind() {
+        ErrorKind::Usage => Message::Mistake(error.to_string()),
+        _ => Message::Failed(error.to_string()),
+    };
+    channel.send(&message, &[]).await.map_err(Error::failed)
 }
 
 /// The way to the command, and the two requests that end it early.

@@ -144,7 +144,7 @@ impl Session {
             is_tcp: hosts.transport == Transport::Tcp,
             silence: hosts.silence,
         };
-        let permit = |builder| Ok(prepare(builder));
+        let permit = |builder| Ok(prepare(hosts.links.restrict(builder)));
         let local = node::start(runtime, identity, network, &permit).await?;
         if hosts.transport == Transport::Auto {
             local.node().set_bulk_route(hosts.machine.bulk_route());
@@ -205,6 +205,9 @@ impl Session {
         }
         if failures.iter().all(|failure| failure.kind() == ErrorKind::Unreachable) {
             return Err(Error::unreachable("no host could be reached"));
+        }
+        if failures.iter().all(|failure| failure.kind() == ErrorKind::Usage) {
+            return Err(Error::usage("every host has refused the arguments, so nothing was sent"));
         }
         Err(Error::failed("cannot start the transfer on any of the hosts"))
     }

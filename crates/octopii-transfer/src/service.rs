@@ -84,6 +84,12 @@ enum ServicePhase {
 pub(crate) type PeerResults<T> = Vec<Result<T, TransferError>>;
 
 impl Transfer {
+    /// Returns the file system of the sources.
+    #[doc(hidden)]
+    pub fn vfs(&self) -> Arc<dyn Vfs> {
+        Arc::clone(&self.service.senders[WorkClass::Application].vfs)
+    }
+
     /// Starts the service on an endpoint. It reads and writes files through `vfs`.
     ///
     /// The service refuses all offers until [`receive`](Self::receive) or
@@ -268,7 +274,9 @@ impl Transfer {
                     return outcomes.into_iter().map(|outcome| outcome.result).collect();
                 }
                 (Ok(ResolvedSource::Stream(bytes, end)), &[addr]) => {
-                    return vec![self.run(sender::send_stream(shared, addr, bytes, end, plan)).await];
+                    return vec![
+                        self.run(sender::send_stream(shared, addr, bytes, end, plan)).await,
+                    ];
                 }
                 (Ok(ResolvedSource::Directory(dir)), _) if plan.quorum.is_none() => {
                     let peers = peers.into_iter().map(|addr| (addr, plan.clone())).collect();

@@ -9,7 +9,7 @@ use octopii::transfer::{Digest, Existing};
 
 use super::http::HttpArgs;
 use super::transfer::{DIRECTORIES, METADATA, TransferArgs};
-use super::{IdentityArgs, SshArgs, parse};
+use super::{IdentityArgs, LinkPolicyArgs, SshArgs, parse};
 
 #[derive(Debug, Args)]
 pub(crate) struct ShareArgs {
@@ -27,6 +27,8 @@ pub(crate) struct ShareArgs {
     /// Also listen on TCP, at the same address, for networks without UDP
     #[arg(long)]
     pub(crate) tcp: bool,
+    #[command(flatten)]
+    pub(crate) followed: LinkPolicyArgs,
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
     #[command(flatten)]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, value_parser};
 use octopii::release::Batch;
 
+use super::LinkPolicyArgs;
 use super::parse;
 use super::patterns::PatternArgs;
 
@@ -96,6 +97,8 @@ pub(crate) enum ReleaseCommand {
         /// Version to copy [default: the current one]
         #[arg(long, value_name = "N")]
         version: Option<u64>,
+        #[command(flatten)]
+        followed: LinkPolicyArgs,
     },
     /// Remove a version, or a whole release
     Rm {
@@ -154,6 +157,8 @@ pub(crate) struct ReleasePut {
     pub(crate) limit_rate: Option<NonZeroU64>,
     #[command(flatten)]
     pub(crate) patterns: PatternArgs,
+    #[command(flatten)]
+    pub(crate) followed: LinkPolicyArgs,
 }
 
 #[derive(Debug, Args)]
@@ -188,6 +193,8 @@ pub(crate) struct ReleaseFollow {
     /// in `release status`
     #[arg(long)]
     pub(crate) once: bool,
+    #[command(flatten)]
+    pub(crate) followed: LinkPolicyArgs,
 }
 
 #[derive(Debug, Args)]

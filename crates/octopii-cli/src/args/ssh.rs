@@ -8,7 +8,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use octopii::transfer::Digest;
 use octopii_ssh::internal::{Transport, parse_data_port};
 
-use super::parse;
+use super::{LinkPolicyArgs, parse};
 
 const SSH: &str = "Over ssh";
 
@@ -38,6 +38,8 @@ pub(crate) struct SshArgs {
         help_heading = "Network"
     )]
     pub(crate) transport: Transport,
+    #[command(flatten)]
+    pub(crate) followed: LinkPolicyArgs,
 }
 
 /// Returns the parser for the values of `--transport` that a command supports.

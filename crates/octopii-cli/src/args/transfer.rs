@@ -12,7 +12,7 @@ use octopii_ssh::internal::{CopiedLinks, HostPath};
 
 use super::http::HttpArgs;
 use super::patterns::{PatternArgs, SELECTION};
-use super::{Addresses, IdentityArgs, LOCAL_NODES, SshArgs, TransportArgs, parse};
+use super::{Addresses, IdentityArgs, LOCAL_NODES, LinkPolicyArgs, SshArgs, TransportArgs, parse};
 use crate::compat::ExistingNames;
 
 // Headings in the help.
@@ -331,6 +331,8 @@ pub(crate) struct RecvArgs {
     /// the privileges of the user who runs `recv`
     #[arg(long)]
     pub(crate) privileged: bool,
+    #[command(flatten)]
+    pub(crate) followed: LinkPolicyArgs,
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
     #[command(flatten)]

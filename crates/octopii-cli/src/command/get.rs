@@ -299,7 +299,7 @@ async fn fetch(
     let (label, address) = delivery.peers[0].clone();
     let mut options = options_for(delivery, plan, &path)?;
     let dry_run = plan.options.dry_run();
-    wildcards::warn_of_readings(delivery, &plan.content, &path).await?;
+    wildcards::check_readings(delivery, &plan.content, &path).await?;
     let name = digest.map_or_else(|| last_name(&path), |digest| digest.to_string().into());
 
     let renamed = options.name().as_deref().map(decode_name);

@@ -30,7 +30,7 @@ pub(crate) async fn run(cx: &mut CommandContext, args: LsArgs) -> Result<(), Fai
         let (label, peer) = &delivery.peers[0];
         let search = WildcardSearch::new(&delivery.node, peer);
         if path.contains(WILDCARDS) && !search.exists(&path).await {
-            return list_matches(output, search, label, &path).await;
+            return list_matches(output, search, label, &path, delivery.session.is_some()).await;
         }
         let mut files = delivery.node.list_shared(peer, path).await?;
         while output.is_open()
@@ -51,10 +51,11 @@ async fn list_matches(
     mut search: WildcardSearch<'_>,
     label: &str,
     path: &str,
+    follows_links: bool,
 ) -> Result<(), Failure> {
     let parts = path.split('/').filter(|part| !part.is_empty());
     let fixed = parts.take_while(|part| !part.contains(WILDCARDS)).count();
-    let mut found = search.find(path, &Exclude::default()).await?;
+    let mut found = search.find(path, &Exclude::default(), follows_links).await?;
     for file in &mut found {
         file.name = file.name.splitn(fixed + 1, '/').last().unwrap_or_default().to_owned();
         print_file(output, file);

@@ -100,7 +100,8 @@ fn prepare(args: &mut RecvArgs) -> Result<Option<PairingPlan>, Failure> {
     if args.ticket.is_none() && args.dir.as_os_str() == "-" {
         args.ticket = Some(std::mem::replace(&mut args.dir, ".".into()).into());
     }
-    plan::surprises::warn_of_recv(&args.dir);
+    plan::mistakes::check_inbox(&args.dir)?;
+    args.followed.policy().check(&args.dir)?;
     let ticket = ticket::read(args.ticket.as_deref(), TicketUse::Receive)?;
     let identity = args.identity.identity.as_deref();
     let has_http = args.http.http.is_some();

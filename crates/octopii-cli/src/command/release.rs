@@ -12,7 +12,6 @@ use octopii::network::Executor;
 use octopii::release::{Follow, FollowEvent, Put, Releases, SwitchOptions};
 use octopii::transfer::{TransferPlan, display_path};
 use octopii::{Client, Code, Status};
-use octopii_ssh::internal::paths::warn_of_foreign_links;
 use octopii_ssh::internal::{StopSignal, listen};
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
@@ -33,7 +32,7 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     let client = args.target.client(cx)?;
     let output = cx.output;
-    let releases = context::releases(&client);
+    let releases = context::releases(&client, cx.links);
     let is_service =
         matches!(args.command, ReleaseCommand::Follow(ReleaseFollow { once: false, .. }));
     // A signal is the regular end of a follower, except that SIGHUP reloads its identity.
@@ -143,8 +142,8 @@ async fn execute(
         ReleaseCommand::List => {
             releases.list().await.map_err(failure)?.iter().for_each(|it| status::list(output, it));
         }
-        ReleaseCommand::Get { name, dir, version } => {
-            warn_of_foreign_links([&dir]);
+        ReleaseCommand::Get { name, dir, version, followed } => {
+            followed.policy().check(&dir)?;
             let version =
                 with_bar(&releases, output, &name, async |it| it.get(&name, version, &dir).await)
                     .await?;
@@ -180,10 +179,11 @@ async fn put(
     is_waiting: &Cell<bool>,
 ) -> Result<(), Failure> {
     let ReleasePut { name, source, switch, .. } = &args;
-    warn_of_foreign_links([source]);
+    let links = args.followed.policy();
+    links.check(source)?;
     let mut plan = TransferPlan::push();
     plan.set_compress(Some(TransferPlan::COMPRESS_AUTO)).set_rate_limit(args.limit_rate);
-    plan.set_exclude(excluded_inside(&args.patterns.0, source)?);
+    plan.set_exclude(excluded_inside(&args.patterns.0, source, links)?);
     let publish = async |releases: Releases| {
         let put = releases
             .put(name, source)
@@ -338,8 +338,8 @@ async fn follow(
     args: ReleaseFollow,
     end: StopSignal,
 ) -> Result<(), Failure> {
-    let ReleaseFollow { name, dir, check, exec, hook_timeout, keep, label, once } = args;
-    warn_of_foreign_links([&dir]);
+    let ReleaseFollow { name, dir, check, exec, hook_timeout, keep, label, once, followed } = args;
+    followed.policy().check(&dir)?;
     let check = Hook(check, hook_timeout);
     let exec = Hook(exec, hook_timeout);
     let label = label.unwrap_or_else(|| {

@@ -4,7 +4,6 @@ use octopii::internal::RefusingPolicy;
 use octopii::transfer::{INBOX, SharedPath};
 use octopii::{HttpSettings, NodeBuilder};
 use octopii_ssh::internal::StopSignal;
-use octopii_ssh::internal::paths::warn_of_foreign_links;
 use serde_json::json;
 
 use crate::args::ShareArgs;
@@ -18,7 +17,7 @@ const NO_UPLOADS: &str = "`octopii share` accepts no files: use `octopii recv`";
 pub(crate) async fn run(cx: &mut CommandContext, args: ShareArgs) -> Result<(), Failure> {
     let identity = args.identity.identity.as_deref();
     check_bind("share", &args.dirs, args.bind, identity)?;
-    warn_of_foreign_links(&args.dirs);
+    args.dirs.iter().try_for_each(|dir| cx.links.check(dir))?;
     let stop = StopSignal::listen()?;
     let builder = cx.listening_node(args.bind, identity, 0)?;
     // The default inbox is in a temporary directory, so an upload would be lost.

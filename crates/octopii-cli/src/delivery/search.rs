@@ -7,13 +7,9 @@ use octopii::transfer::{Exclude, FetchError, SharedFile, SharedKind, decode_name
 use octopii::{Address, Code, OctopiiNode};
 
 use crate::exit::Failure;
-use crate::output::log::ADVICE;
 
 /// Maximum number of matches of one path.
 const MAX_MATCHES: usize = 100_000;
-
-/// Maximum number of links that the warning names.
-const MAX_LINKS: usize = 10;
 
 /// The search for the matches of one path.
 pub(crate) struct WildcardSearch<'a> {
@@ -21,10 +17,11 @@ pub(crate) struct WildcardSearch<'a> {
     peer: &'a Address,
     /// The matches of the current part of the path. Their names are whole paths.
     pub(crate) found: Vec<SharedFile>,
-    /// The errors of the directories that the peer could not list.
+    /// The errors of the directories that the peer could not list, and of the links that it does
+    /// not follow.
     pub(crate) unreadable: Vec<Failure>,
-    /// The first links in the place of a directory, which a share does not follow.
-    links: Vec<String>,
+    /// The links that match the current part of the path in the place of a directory.
+    links: Vec<SharedFile>,
 }
 
 impl<'a> WildcardSearch<'a> {
@@ -40,11 +37,13 @@ impl<'a> WildcardSearch<'a> {
         !matches!(first.await, Err(FetchError::Refused { status, .. }) if status.code == Code::NotFound)
     }
 
-    /// Returns the readable matches of `path` whose last name `exclude` leaves.
+    /// Returns the readable matches of `path` whose last name `exclude` leaves. An ssh host
+    /// `follows_links` to directories, and a share does not.
     pub(crate) async fn find(
         &mut self,
         path: &str,
         exclude: &Exclude,
+        follows_links: bool,
     ) -> Result<Vec<SharedFile>, Failure> {
         let mut dirs = vec![String::new()];
         let mut parts = path.split_inclusive('/').filter(|part| *part != "/").peekable();
@@ -57,26 +56,36 @@ impl<'a> WildcardSearch<'a> {
                     }
                     listed => listed?,
                 }
-                if self.found.len() + self.unreadable.len() > MAX_MATCHES {
+                if self.found.len() + self.links.len() + self.unreadable.len() > MAX_MATCHES {
                     let advice = "fetch their directory, and select them with --include";
                     return Err(Failure::failed(format!(
                         "{part:?} matches too many entries: {advice}"
                     )));
                 }
             }
+            self.add_links(follows_links).await;
             if !is_last {
                 dirs = self.found.drain(..).map(|dir| dir.name).collect();
             }
         }
-        if !self.links.is_empty() {
-            let links = self.links.join(", ");
-            tracing::warn!(
-                target: ADVICE,
-                "a wildcard does not follow symlinks, such as {links}: type the path of each \
-                 symlink"
-            );
-        }
         Ok(std::mem::take(&mut self.found))
+    }
+
+    /// Adds the links that lead to directories to the matches. If the peer follows none, each link
+    /// is a failure, because the copy could lack what is behind it.
+    async fn add_links(&mut self, follows_links: bool) {
+        for link in std::mem::take(&mut self.links) {
+            if !follows_links {
+                self.unreadable.push(Failure::failed(format!(
+                    "the wildcard matches the symlink {:?}, which a share does not follow: use a \
+                     wildcard that leaves it out, or fetch over ssh",
+                    link.name
+                )));
+            } else if self.exists(&link.name).await {
+                self.found.push(link);
+            }
+        }
+        self.found.sort_by(|a, b| Path::new(&a.name).cmp(Path::new(&b.name)));
     }
 
     /// Adds the entries of `dir` that match one `part` of a path. With a slash at its end, it
@@ -90,7 +99,7 @@ impl<'a> WildcardSearch<'a> {
         let mut pattern = Exclude::default();
         pattern.add(&format!("/{part}"));
         let mut entries = self.node.list_shared(self.peer, dir).await?;
-        while self.found.len() <= MAX_MATCHES
+        while self.found.len() + self.links.len() <= MAX_MATCHES
             && let Some(mut entry) = entries.next().await.transpose()?
         {
             let name = decode_name(&entry.name);
@@ -111,8 +120,8 @@ impl<'a> WildcardSearch<'a> {
             }
             if is_directory || !part.ends_with('/') {
                 self.found.push(entry);
-            } else if entry.kind == SharedKind::Link && self.links.len() < MAX_LINKS {
-                self.links.push(entry.name);
+            } else if entry.kind == SharedKind::Link {
+                self.links.push(entry);
             }
         }
         Ok(())

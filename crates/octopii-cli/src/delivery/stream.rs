@@ -39,8 +39,14 @@ const SHELLS: [&str; 2] = ["bash", "/bin/sh"];
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum StreamProducer {
     /// Standard input. It counts as complete if it is a file, or if the user says so.
-    Stdin { is_complete: bool },
-    Command { shell: &'static str, has_pipefail: bool, script: OsString },
+    Stdin {
+        is_complete: bool,
+    },
+    Command {
+        shell: &'static str,
+        has_pipefail: bool,
+        script: OsString,
+    },
 }
 
 /// Bytes of a producer. The stream ends only if the producer has succeeded and no signal has

@@ -9,6 +9,7 @@ use std::path::{Component, Path, PathBuf};
 use octopii::internal::{ContentKind, CopyLinks, classify_content};
 use octopii::transfer::{Depth, Exclude, display_path};
 use octopii_rsync::internal::{SAVE_AS_UTF8, is_utf16};
+use octopii_ssh::internal::paths::LinkPolicy;
 
 use super::patterns::read_input;
 use crate::exit::Failure;
@@ -23,9 +24,10 @@ pub(super) fn read(
     dir: &Path,
     is_recursive: bool,
     links: CopyLinks,
+    followed: LinkPolicy,
 ) -> Result<Vec<(PathBuf, Depth)>, Failure> {
     let failed = |why| failure(list, why);
-    let bytes = read_bounded(list)?;
+    let bytes = read_bounded(list, followed)?;
     let real = dir.canonicalize().map_err(|e| Failure::at(dir, e))?;
     let mut paths = Vec::new();
     for (line, number) in lines(&bytes).zip(1..) {
@@ -51,8 +53,9 @@ pub(super) fn read(
 pub(super) fn read_for_peer(
     list: &Path,
     is_recursive: bool,
+    followed: LinkPolicy,
 ) -> Result<Vec<(PathBuf, Depth)>, Failure> {
-    let bytes = read_bounded(list)?;
+    let bytes = read_bounded(list, followed)?;
     // The peer must not get the lines of a key.
     if !bytes.is_empty() && !bytes.contains(&0) {
         check_is_text(list, &bytes)?;
@@ -96,8 +99,9 @@ fn failure(list: &Path, why: String) -> Failure {
     Failure::failed(format!("--files-from {}: {why}", display_path(list)))
 }
 
-fn read_bounded(list: &Path) -> Result<Vec<u8>, Failure> {
-    let bytes = read_input(list, MAX_LIST).map_err(|e| failure(list, e.to_string()))?;
+fn read_bounded(list: &Path, followed: LinkPolicy) -> Result<Vec<u8>, Failure> {
+    followed.check(list)?;
+    let bytes = read_input(list, MAX_LIST, followed).map_err(|e| failure(list, e.to_string()))?;
     if bytes.len() > MAX_LIST {
         return Err(failure(
             list,

@@ -11,23 +11,25 @@
 
 mod anchor;
 mod mistakes;
+mod whole_paths;
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 use futures_util::FutureExt;
 use octopii::transfer::{Exclude, display_path};
 use octopii_rsync::internal::{SAVE_AS_UTF8, is_utf16};
-use octopii_ssh::internal::paths::warn_of_foreign_links;
+use octopii_ssh::internal::paths::LinkPolicy;
+use rustix::fs::OFlags;
 
 pub(crate) use self::anchor::{DirectoryEntries, MAX_READ, local_entries};
+pub(super) use self::whole_paths::TransferEnd;
 use crate::args::PatternArg;
-use crate::exit::Failure;
+use crate::exit::{Failure, forbid};
 use crate::files::read_limited;
-use crate::output::log::ADVICE;
 
 /// Maximum size of a file of patterns, with its comments, in bytes.
 const MAX_FILE: usize = 64 << 10;
@@ -70,19 +72,28 @@ struct PatternLine {
 }
 
 impl FilterPatterns {
-    /// Reads and checks the patterns. Those of `--exclude` override those of files.
-    pub(super) fn read(args: &[PatternArg]) -> Result<Self, Failure> {
+    /// Reads and checks the patterns. Those of `--exclude` override those of files. `sources` are
+    /// the typed paths with which a pattern can begin.
+    pub(super) fn read(
+        args: &[PatternArg],
+        sources: &[PathBuf],
+        links: LinkPolicy,
+    ) -> Result<Self, Failure> {
         let mut lines = Vec::new();
+        let mut has_empty_exclude = false;
         for arg in args {
-            lines.extend(lines_of(arg)?);
+            let own = lines_of(arg, links)?;
+            has_empty_exclude |= own.is_empty() && !arg.is_include;
+            lines.extend(own);
         }
-        // A `.gitignore` is often the work of others.
-        mistakes::warn(
-            lines
-                .iter()
-                .filter(|line| line.base.is_none())
-                .map(|line| (&*line.origin, &*line.text)),
-        );
+        lines.iter().try_for_each(|line| mistakes::check_spelling(line, sources))?;
+        // A list to exclude can be empty on some days.
+        forbid(
+            !lines.is_empty() && lines.iter().all(|line| line.is_include) && !has_empty_exclude,
+            "--include alone leaves nothing out: add --exclude '*' to copy only the included \
+             files, or leave out --include to copy everything",
+        )?;
+
         let mut patterns = Self::default();
         if lines.iter().any(|line| line.is_include) {
             let is_rest = |line: &mut PatternLine| {
@@ -92,13 +103,6 @@ impl FilterPatterns {
             };
             patterns.rest =
                 lines.extract_if(.., is_rest).map(|line| line.text.trim().to_owned()).collect();
-            if patterns.rest.is_empty() && lines.iter().all(|line| line.is_include) {
-                tracing::warn!(
-                    target: ADVICE,
-                    "--include alone leaves nothing out: add --exclude '*' to copy only the \
-                     included files"
-                );
-            }
         }
         // In the order of git, earlier groups come last.
         for group in lines.chunk_by_mut(|a, b| a.is_include == b.is_include).rev() {
@@ -112,14 +116,8 @@ impl FilterPatterns {
                 added.map_err(|why| Failure::failed(format!("{origin}: {why}")))?;
             }
         }
-        for PatternLine { text, origin, .. } in lines.iter().filter(|line| line.is_include) {
-            if patterns.all.matches(Path::new(text.trim()), text.trim().ends_with('/')) {
-                tracing::warn!(
-                    target: ADVICE,
-                    "{origin} has no effect, because an earlier --exclude matches it: put it \
-                     before that --exclude"
-                );
-            }
+        for line in lines.iter().filter(|line| line.is_include) {
+            patterns.check_has_effect(line)?;
         }
         Ok(patterns)
     }
@@ -155,6 +153,11 @@ impl FilterPatterns {
             .split_terminator('\n')
             .map(split_negation)
             .zip(self.bases.iter().map(Option::as_deref))
+    }
+
+    /// Returns the patterns that come from no `.gitignore`, without their `!`.
+    fn typed(&self) -> impl Iterator<Item = &str> {
+        self.lines().filter(|(_, base)| base.is_none()).map(|((_, pattern), _)| pattern)
     }
 
     /// Returns whether a path of the command line is left out. If it is the only one and ends with
@@ -199,40 +202,9 @@ impl FilterPatterns {
     pub(super) fn inside(&self, dir: &Path, is_alone: bool) -> Result<Exclude, Failure> {
         let list = async |below: &Path| local_entries(&dir.join(below));
         // Local listings never wait.
-        self.warn_of_readings(
-            dir,
-            is_alone,
-            &list,
-            "; if you meant the subdirectory, change into the source directory and send `.`",
-        )
-        .now_or_never();
-        let real = dir.canonicalize().ok();
-        if let Some(real) = &real {
-            self.warn_of_whole_path(real, dir);
-        }
-        self.inside_at(dir, real.as_deref(), is_alone)
-    }
-
-    /// Warns of the first pattern that begins with the `whole` path of a source, if the patterns
-    /// know that source only as `dir`.
-    pub(super) fn warn_of_whole_path(&self, whole: &Path, dir: &Path) {
-        if whole.file_name().is_none() {
-            return;
-        }
-        for ((_, pattern), _) in self.lines().filter(|(_, base)| base.is_none()) {
-            if let Ok(rest) = Path::new(pattern).strip_prefix(whole)
-                && rest != ""
-                && second_readings(pattern, dir, true).is_empty()
-            {
-                let rest = rest.display();
-                tracing::warn!(
-                    target: ADVICE,
-                    "the pattern {pattern} starts with the path of the source directory, but \
-                     patterns are relative to that directory: write /{rest}"
-                );
-                return;
-            }
-        }
+        self.check_readings(dir, is_alone, &list).now_or_never().transpose()?;
+        self.check_local_path(dir, dir, TransferEnd::Source)?;
+        self.inside_at(dir, dir.canonicalize().ok().as_deref(), is_alone)
     }
 
     /// Like [`inside`](Self::inside), for a directory of a peer. The lines of a `.gitignore` begin
@@ -263,30 +235,6 @@ impl FilterPatterns {
         let inside = self.with_rest(&inside);
         inside.check().map_err(|error| Failure::at(dir, error))?;
         Ok(inside)
-    }
-
-    /// Warns of each pattern whose two readings match different entries. `list` reads a directory
-    /// below `dir`, and `remedy` ends the line.
-    pub(super) async fn warn_of_readings(
-        &self,
-        dir: &Path,
-        is_alone: bool,
-        list: &impl AsyncFn(&Path) -> DirectoryEntries,
-        remedy: &str,
-    ) {
-        for ((_, pattern), _) in self.lines().filter(|(_, base)| base.is_none()) {
-            for (head, rest) in second_readings(pattern, dir, is_alone) {
-                if let Some(path) = ambiguity(list, head, &rest[1..]).await {
-                    let path = display_path(&dir.join(path));
-                    tracing::warn!(
-                        target: ADVICE,
-                        "the pattern {head}{rest} is ambiguous: {head} can mean a subdirectory or \
-                         the source directory itself. Both meanings apply, so the pattern matches \
-                         {path} too; if you meant the source directory, write {rest}{remedy}"
-                    );
-                }
-            }
-        }
     }
 
     /// Puts the patterns for the rest before `patterns`, and searches the directories that can lead
@@ -329,6 +277,7 @@ pub(super) fn names_content(path: &Path) -> bool {
 /// exclude, as in rsync.
 fn lines_of(
     &PatternArg { is_include, ref text, ref file }: &PatternArg,
+    links: LinkPolicy,
 ) -> Result<Vec<PatternLine>, Failure> {
     let option = if is_include { "--include" } else { "--exclude" };
     let typed = |text: &str| PatternLine {
@@ -338,17 +287,12 @@ fn lines_of(
         origin: format!("{option} {text}"),
         base: None,
     };
-    if text.starts_with('#') && !text.contains('\n') {
-        tracing::warn!(
-            target: ADVICE,
-            "{option} {text}: a pattern that starts with # is a comment: write \\# to match a \
-             literal #"
-        );
-    }
     let mut lines: Vec<_> = text.split('\n').map(typed).collect();
     if let Some(path) = file {
         let file = format!("{option}-from {}", display_path(path));
-        let content = read_text(path).map_err(|why| Failure::failed(format!("{file}: {why}")))?;
+        links.check(path)?;
+        let content =
+            read_text(path, links).map_err(|why| Failure::failed(format!("{file}: {why}")))?;
         let is_gitignore = path.ends_with(".gitignore") && !is_include;
         let base = if is_gitignore { real_parent(path) } else { None };
         for (line, number) in content.split('\n').zip(1..) {
@@ -387,17 +331,6 @@ fn second_readings<'a>(pattern: &'a str, dir: &Path, is_alone: bool) -> Vec<(&'a
     splits.filter(|(head, rest)| *rest != "/" && names_dir(head)).collect()
 }
 
-/// Returns an entry that `{head}/{rest}` matches only if `head` is the name of the directory,
-/// although it can also be a directory inside.
-async fn ambiguity(
-    list: &impl AsyncFn(&Path) -> DirectoryEntries,
-    head: &str,
-    rest: &str,
-) -> Option<PathBuf> {
-    anchor::find(list, &format!("{head}/"), None).await?;
-    anchor::find(list, rest, Some(&format!("{head}/{rest}"))).await
-}
-
 /// Returns the directory that contains `path`, without symbolic links.
 fn real_parent(path: &Path) -> Option<PathBuf> {
     Path::new(".").join(path).parent()?.canonicalize().ok()
@@ -416,9 +349,13 @@ fn spellings(path: &Path) -> Vec<PathBuf> {
 }
 
 /// Reads a file, a pipe or standard input (`-`). Stops one byte after `limit`.
-pub(super) fn read_input(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
-    warn_of_foreign_links([path]);
-    let mut bytes = read_limited((path != "-").then_some(path), limit)?;
+pub(super) fn read_input(path: &Path, limit: usize, links: LinkPolicy) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if path == "-" {
+        bytes = read_limited(None, limit)?;
+    } else {
+        links.open_file(path, OFlags::RDONLY)?.take(limit as u64 + 1).read_to_end(&mut bytes)?;
+    }
     // Some programs end lines with a carriage return alone. As one line, the patterns would leave
     // nothing out.
     if !bytes.contains(&b'\n') && !bytes.contains(&0) {
@@ -429,8 +366,8 @@ pub(super) fn read_input(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
 
 /// Reads a file of patterns. The error says what a wrong file seems to be, and contains none of its
 /// content.
-fn read_text(path: &Path) -> Result<String, String> {
-    let bytes = read_input(path, MAX_FILE).map_err(|e| e.to_string())?;
+fn read_text(path: &Path, links: LinkPolicy) -> Result<String, String> {
+    let bytes = read_input(path, MAX_FILE, links).map_err(|e| e.to_string())?;
     let what = match &bytes[..] {
         _ if is_utf16(&bytes, false) => return Err(SAVE_AS_UTF8.to_owned()),
         _ if bytes.contains(&0) => "it seems to be binary data",
@@ -533,12 +470,8 @@ mod tests {
             };
             assert!(git(&["init", "-q"]).unwrap().status.success());
             let file = Some(shop.join(".gitignore"));
-            let patterns = FilterPatterns::read(&[PatternArg {
-                is_include: false,
-                text: String::new(),
-                file,
-            }])
-            .unwrap();
+            let arg = PatternArg { is_include: false, text: String::new(), file };
+            let patterns = FilterPatterns::read(&[arg], &[], LinkPolicy::Checked).unwrap();
             for name in FILES {
                 let is_ignored = git(&["check-ignore", "-q", name]).unwrap().status.success();
                 let (file, top) = (shop.join(name), shop.join(name.split('/').next().unwrap()));
@@ -560,7 +493,7 @@ mod tests {
         let (_home, shop) = project("");
         let ambiguity = |dir: &Path, head, rest| {
             let list = async |below: &Path| local_entries(&dir.join(below));
-            ambiguity(&list, head, rest).now_or_never().unwrap()
+            mistakes::ambiguity(&list, head, rest).now_or_never().unwrap()
         };
         assert_eq!(ambiguity(&shop, "shop", "*.c"), Some("main.c".into()));
         assert_eq!(ambiguity(&shop, "shop", "gen.c"), None);

@@ -8,12 +8,11 @@ use octopii::Address;
 use octopii::transfer::{
     Depth, Digest, Exclude, Existing, Ticket, TransferPlan, decode_name, display_path, encode_name,
 };
-use octopii_ssh::internal::paths::{WILDCARDS, warn_of_foreign_links};
-use octopii_ssh::internal::{HostPath, Task};
+use octopii_ssh::internal::paths::WILDCARDS;
+use octopii_ssh::internal::{HostPath, SessionPlan, Task};
 
-use super::patterns::{DirectoryEntries, FilterPatterns};
-use super::surprises::has_time_of_day;
-use super::surprises::{looks_remote, warn_of_port};
+use super::mistakes::{check_is_no_port, check_is_not_remote, misread};
+use super::patterns::{DirectoryEntries, FilterPatterns, TransferEnd};
 use super::{
     Plan, check_standard_input, check_transport, ends_with_slash, list, options, over_ssh,
     to_peers, warn_of_slash,
@@ -23,7 +22,6 @@ use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::identity::fetcher_id;
 use crate::output::CommandLine;
-use crate::output::log::ADVICE;
 
 /// Maximum size of the further paths of one login. In JSON, they are four times as large, and must
 /// fit into a frame.
@@ -75,13 +73,14 @@ impl Plan<PullContent> {
         )?;
         check_destination(&args, &destination)?;
         check_standard_input(flags, 0)?;
+        let followed = flags.ssh.followed.policy();
         if !is_piped {
-            warn_of_foreign_links([&destination]);
+            followed.check(&destination)?;
         }
 
-        let patterns = Rc::new(FilterPatterns::read(&flags.patterns.0)?);
+        let patterns = Rc::new(FilterPatterns::read(&flags.patterns.0, &[], followed)?);
         let list = match &flags.files_from {
-            Some(list) => Some(list::read_for_peer(list, flags.recursive)?),
+            Some(list) => Some(list::read_for_peer(list, flags.recursive, followed)?),
             None => None,
         };
         let common = PullContent {
@@ -106,6 +105,7 @@ impl Plan<PullContent> {
                 FetchSource::Host(host) => Self::from_host(&args, host, common.clone())?,
             };
             check_transport(&plan.route, &flags.ssh)?;
+            plan.check_path_of_copy()?;
             plans.push(plan);
         }
         Ok(plans)
@@ -149,14 +149,34 @@ impl Plan<PullContent> {
         {
             warn_of_slash(&host, &display_path(&pull.destination.join(last)));
         }
-        pull.patterns.warn_of_whole_path(&host.path, requested.unwrap_or_default().as_ref());
+        let last = requested.unwrap_or_default();
+        pull.patterns.check_whole_path(&host.path, last.as_ref(), TransferEnd::Source)?;
+        let suspects = pull.patterns.suspects(last, last.as_ref(), TransferEnd::Source);
 
         pull.is_pattern = encode_name(&host.path).contains(WILDCARDS);
         pull.path = requested.map(encode_name);
         let task = Task::Share { archive: flags.archive, copied: flags.copied.links() };
-        let route = Route::Hosts(over_ssh(vec![host], task, &flags.ssh, Some(flags)));
+        let hosts = over_ssh(vec![host], task, &flags.ssh, Some(flags));
+        let route = Route::Hosts(SessionPlan { suspects, ..hosts });
         let options = fetch_options(args, name.as_deref(), Existing::Replace);
         Ok(Self::new(pull, route, options, flags))
+    }
+
+    /// Fails if a pattern begins with the absolute path of the copy.
+    fn check_path_of_copy(&self) -> Result<(), Failure> {
+        let PullContent { path, destination, patterns, .. } = &self.content;
+        let source = PathBuf::from(decode_name(path.as_deref().unwrap_or_default()));
+        let check =
+            |copy: &Path| patterns.check_local_path(copy, &source, TransferEnd::Destination);
+        if let Some(name) = self.options.name() {
+            return check(&destination.join(decode_name(name)));
+        }
+
+        let may_be_copy = !ends_with_slash(destination) && destination.file_name().is_some();
+        if may_be_copy {
+            check(destination)?;
+        }
+        source.file_name().map_or(Ok(()), |name| check(&destination.join(name)))
     }
 
     /// Returns the source, if it is on a host.
@@ -170,10 +190,14 @@ impl Plan<PullContent> {
         let Route::Hosts(hosts) = &mut self.route else { return };
         let login = hosts.paths[0].login();
         let mut size = 0;
-        let next = next.iter().map_while(Self::host).take_while(|host| {
-            size += host.path.as_os_str().len() + 4;
-            host.login() == login && size <= MAX_MORE
-        });
+        // A host compares patterns only with the first path of a login.
+        let has_no_suspects =
+            |plan: &&Self| matches!(&plan.route, Route::Hosts(it) if it.suspects.is_empty());
+        let next =
+            next.iter().take_while(has_no_suspects).map_while(Self::host).take_while(|host| {
+                size += host.path.as_os_str().len() + 4;
+                host.login() == login && size <= MAX_MORE
+            });
         hosts.more = next.map(|host| host.path.clone().into()).collect();
     }
 
@@ -204,14 +228,14 @@ impl PullContent {
         self.patterns.inside_remote(Path::new(""))
     }
 
-    /// Warns of each pattern whose two readings match different entries. `list` reads a directory
+    /// Fails if the two readings of a pattern match different entries. `list` reads a directory
     /// below `path`.
-    pub(crate) async fn warn_of_readings(
+    pub(crate) async fn check_readings(
         &self,
         path: &str,
         list: impl AsyncFn(&Path) -> DirectoryEntries,
-    ) {
-        self.patterns.warn_of_readings(Path::new(path), true, &list, "").await;
+    ) -> Result<(), Failure> {
+        self.patterns.check_readings(Path::new(path), true, &list).await
     }
 
     /// Returns the patterns and the list for the content of `path`. A pattern can begin with the
@@ -307,28 +331,21 @@ fn split(args: &GetArgs) -> Result<(Vec<FetchSource>, PathBuf), Failure> {
     Ok((sources, destination))
 }
 
-/// Fails or warns if the user may have meant the last argument as another source.
+/// Fails if the user may have meant the last argument as another source, or as a port.
 fn check_is_local(destination: &Path, has_several: bool) -> Result<(), Failure> {
-    let is_peer = matches!(locate(destination.as_os_str()), Ok(Some(FetchSource::Peers(..))));
-    forbid(
-        is_peer && has_several,
-        "the last argument looks remote, but is taken as the local destination: add a directory \
-         after it",
-    )?;
-
-    let shown = display_path(destination);
-    let advice = format!(
-        "the last argument looks remote, but is taken as the local destination: add a directory \
-         after it, or write ./{shown} if you meant a local path"
-    );
-    if let Ok(Some(last)) = HostPath::parse(destination.as_os_str()) {
-        forbid(last.path.as_os_str().is_empty() || has_several, &advice)?;
+    let advice = "the last argument looks remote, but would be the local destination: add a \
+                  directory after it, or use `octopii send --from` to copy between hosts";
+    // Here even a name with a time of day is more likely a source.
+    let is_source = match locate(destination.as_os_str()) {
+        Ok(Some(FetchSource::Host(last))) => has_several || last.path.as_os_str().is_empty(),
+        Ok(Some(FetchSource::Peers(..))) => has_several,
+        Ok(None) | Err(_) => false,
+    };
+    if is_source {
+        return Err(misread(destination, advice));
     }
-    if looks_remote(destination) && !has_time_of_day(destination) {
-        tracing::warn!(target: ADVICE, "{shown} is not fetched, because {advice}; `octopii send --from` copies between hosts");
-    }
-    warn_of_port(destination);
-    Ok(())
+    check_is_not_remote(destination, advice)?;
+    check_is_no_port(destination)
 }
 
 /// Parses `HOST:PORT[:PATH]` as a peer, and other text with a colon as a path on a host.

@@ -9,20 +9,22 @@ pub(crate) mod sources;
 use std::path::Path;
 
 use octopii::internal::CopyLinks;
-use octopii::transfer::{AckLevel, TicketUse, TransferPlan, display_path};
+use octopii::transfer::{AckLevel, TicketUse, TransferPlan};
 use octopii_send::internal::{ReleaseOptions, SendItem, SendItemKind, SendMode, SendPlan};
 use octopii_sha256::internal::HashCache;
-use octopii_ssh::internal::paths::{warn_of_followed_links, warn_of_foreign_links};
+use octopii_ssh::internal::SessionPlan;
+use octopii_ssh::internal::paths::warn_of_followed_links;
 
-use self::hosts::{copy_to_hosts, release_to_hosts};
+use self::hosts::{copy_to_hosts, release_to_hosts, suspect_patterns};
 use self::items::local_items;
 use self::operands::SendOperands;
-use super::surprises::{looks_remote, warn_of_idle, warn_of_single_file};
+use super::mistakes::check_is_not_remote;
+use super::patterns::FilterPatterns;
+use super::surprises::{warn_of_idle, warn_of_single_file};
 use super::{LISTENS_ON_TCP, Plan, check_transport, options, pairing_plan, to_peers};
 use crate::args::{Ack, SendArgs};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
-use crate::output::log::ADVICE;
 use crate::output::{CommandLine, Output};
 use crate::ticket;
 
@@ -50,10 +52,12 @@ impl Plan<PushContent> {
         let readers = if args.to_all { usize::MAX } else { receivers };
         options.set_hash_cache(HashCache::for_readers(readers));
         let is_alone = paths.len() == 1;
-        let mut items = local_items(&args, paths, &options, receivers, output)?;
+        let flags = &args.transfer;
+        let patterns =
+            FilterPatterns::read(&flags.patterns.0, &paths, flags.ssh.followed.policy())?;
+        let mut items = local_items(&args, paths, &patterns, &options, receivers, output)?;
         check_options(&args, &items, uses_ticket)?;
 
-        let flags = &args.transfer;
         let route = if uses_ticket {
             let ticket = ticket::read(ticket.as_deref().map(Path::as_os_str), TicketUse::Send)?;
             let other = consenting_recv(&options);
@@ -65,7 +69,12 @@ impl Plan<PushContent> {
         } else if args.release {
             Route::Hosts(release_to_hosts(&args, hosts)?)
         } else {
-            Route::Hosts(copy_to_hosts(&args, hosts, &mut items, is_alone))
+            let directories = items.iter().filter(|item| item.is_directory());
+            let suspects = suspect_patterns(&args, &patterns, directories.map(|it| &*it.path));
+            Route::Hosts(SessionPlan {
+                suspects,
+                ..copy_to_hosts(&args, hosts, &mut items, is_alone)
+            })
         };
         check_transport(&route, &flags.ssh)?;
 
@@ -108,7 +117,6 @@ impl Plan<PushContent> {
         if matches!(items[0].kind, SendItemKind::Stream(_)) {
             return;
         }
-        warn_of_foreign_links(items.iter().map(|item| &item.path));
         let keeps_links = self.options.archive() || self.options.links();
         if keeps_links && self.options.copy_links() != CopyLinks::All {
             warn_of_followed_links(items.iter().map(|item| &item.path));
@@ -117,10 +125,6 @@ impl Plan<PushContent> {
 
     fn warn_of_surprises(&self) {
         let items = self.items();
-        let is_stream = matches!(items[0].kind, SendItemKind::Stream(_));
-        if is_stream {
-            warn_of_idle(&["exclude", "include", "exclude-from", "include-from"], "on a stream");
-        }
         let directories = items.iter().filter(|item| item.is_directory()).count();
         if directories == 0 {
             warn_of_idle(
@@ -141,14 +145,6 @@ impl Plan<PushContent> {
         }
         if !matches!(self.route, Route::Ticket(_)) {
             warn_of_idle(&["keep", "ttl", "listen"], "without a ticket");
-        } else if let [_, .., last] = items
-            && looks_remote(&last.path)
-        {
-            let last = display_path(&last.path);
-            tracing::warn!(
-                target: ADVICE,
-                "{last} exists on this machine, so it is treated as a source, not as a host"
-            );
         }
     }
 
@@ -169,6 +165,16 @@ fn check_options(args: &SendArgs, items: &[SendItem], uses_ticket: bool) -> Resu
         ));
     }
 
+    forbid(
+        matches!(items[0].kind, SendItemKind::Stream(_)) && !args.transfer.patterns.0.is_empty(),
+        "--exclude and --include cannot filter a stream, so everything would be sent: give the \
+         patterns to the program that writes it, or leave them out",
+    )?;
+    if uses_ticket && let [_, .., last] = items {
+        let advice = "the last argument looks like a host, but exists on this machine: rename \
+                      that file to send to the host";
+        check_is_not_remote(&last.path, advice)?;
+    }
     forbid(
         args.issued.advertise.is_some() && !uses_ticket,
         "--advertise applies only when this command prints a ticket: leave out either --advertise \

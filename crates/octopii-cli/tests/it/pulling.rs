@@ -105,21 +105,16 @@ fn get_fetches_only_included_and_listed_files() {
 }
 
 #[test]
-fn get_warns_if_the_two_readings_of_a_pattern_differ() {
+fn get_fails_if_the_two_readings_of_a_pattern_differ() {
     let home = Home::new();
     ["shop/main.c", "shop/shop/gen.c"].iter().for_each(|path| put(&home, path, "1"));
     let (_sharing, shop) = share(&home, "shop", &[]);
-    let get = |options: &[&str]| {
-        let output = home.run(&[&["get", &shop, "copies/"], options].concat());
-        succeeded(&output);
-        stderr(&output)
-            .lines()
-            .filter(|line| line.contains("so the pattern matches shop/main.c too"))
-            .count()
-    };
-    assert_eq!(get(&["--exclude", "shop/*.c"]), 1);
-    assert_eq!(get(&["--exclude", "shop/*.c", "-q"]), 0);
-    assert_eq!(get(&["--exclude", "shop/gen.c"]), 0);
+    let get = |pattern| home.run(&["get", "-q", &shop, "copies/", "--exclude", pattern]);
+    let refused = get("shop/*.c");
+    assert_eq!(refused.status.code(), Some(2));
+    assert!(stderr(&refused).contains("to match shop/main.c, write /*.c"), "{refused:?}");
+    assert!(!home.path().join("copies").exists());
+    succeeded(&get("shop/gen.c"));
 }
 
 #[test]

@@ -10,11 +10,13 @@ mod destinations;
 #[cfg(target_os = "linux")]
 mod dropped_logins;
 mod edits;
+mod foreign_links;
 mod from;
 mod inplace;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod libraries;
 mod losses;
+mod mistakes;
 mod overlap;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod processors;
@@ -29,6 +31,7 @@ mod stopping;
 mod telling;
 mod uploading;
 mod versions;
+mod wildcards;
 
 use std::ffi::OsStr;
 use std::fs;
@@ -249,7 +252,7 @@ fn paths_pass_no_shell_and_login_scripts_can_print() {
         "echo Welcome; echo 'no mail' >&2; printf 'octopii-ssh: no end \\377'",
     );
     for (typed, dir) in [
-        (&b"it's \"$(touch x)\" `y`; *\n\\ \xff"[..], &b"it's \"$(touch x)\" `y`; *\n\\ \xff"[..]),
+        (&b"it's \"$(touch x)\" `y`; *\n \\\xff"[..], &b"it's \"$(touch x)\" `y`; *\n \\\xff"[..]),
         (b"~/below", b"below"),
         (b"./~", b"~"),
         (b"./2024", b"2024"),

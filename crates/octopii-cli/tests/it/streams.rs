@@ -1,13 +1,14 @@
 //! Tests of `send --stdin` and `send --exec`: an incomplete stream never replaces a file.
 
 use std::fs;
-use std::io::Write;
-use std::process::Stdio;
+use std::io::{Read, Write};
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use octopii_testkit::eventually_blocking;
 use rustix::process::Signal;
 
+use crate::ssh::add_hosts;
 use crate::{Home, Running, failed, free_addresses, is_running, signal, succeeded};
 
 /// Starts a receiver that replaces files, and has the file `dump`.
@@ -35,9 +36,12 @@ fn has_partial_file(home: &Home) -> bool {
 fn output_of_a_command_is_kept_only_after_success() {
     let (home, _receiver, address) = receiving();
     let send = |command| home.run(&["send", "--exec", command, "dump", &address]);
-    for command in
-        ["echo part; exit 3", "echo part; kill -9 $$", "echo part; exec >&-; sleep 0.5; false"]
-    {
+    for command in [
+        "echo part; exit 3",
+        "echo part; kill -9 $$",
+        "echo part; exec >&-; sleep 0.5; false",
+        "false; echo end",
+    ] {
         failed(&send(command), 1, "the command failed");
     }
     // Without a shell that has `pipefail`, the command is refused.
@@ -48,12 +52,79 @@ fn output_of_a_command_is_kept_only_after_success() {
     assert_eq!(dump(&home), "one\ntwo\n");
 }
 
+/// Sends `content` through a pipe. Returns the result, and what the command has not read.
+fn send_pipe(home: &Home, args: &[&str], content: &str) -> (Output, String) {
+    let (mut reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(content.as_bytes()).unwrap();
+    drop(writer);
+    let mut command = home.command(&["send", "-e", "sh login", "--stdin"]);
+    let output = command.args(args).stdin(reader.try_clone().unwrap()).output().unwrap();
+    let mut unread = String::new();
+    reader.read_to_string(&mut unread).unwrap();
+    (output, unread)
+}
+
+#[test]
+fn pipe_replaces_a_file_and_can_be_empty_only_with_force() {
+    let (home, _receiver, address) = receiving();
+    add_hosts(&home, &["web1"]);
+    for to in [address.as_str(), "web1:../../in/"] {
+        fs::write(home.path().join("in/dump"), "good").unwrap();
+        let (output, unread) = send_pipe(&home, &["dump", to], "half");
+        failed(&output, 1, "--exec, choose a new name, or add --force");
+        assert_eq!([dump(&home), unread], ["good", "half"]);
+        failed(&send_pipe(&home, &["new", to], "").0, 1, "the pipe is empty");
+        assert!(!home.path().join("in/new").exists());
+
+        succeeded(&send_pipe(&home, &["new", to], "whole").0);
+        fs::remove_file(home.path().join("in/new")).unwrap();
+        succeeded(&send_pipe(&home, &["--force", "dump", to], "").0);
+        assert_eq!(dump(&home), "");
+
+        fs::write(home.path().join("file"), "stored").unwrap();
+        let file = fs::File::open(home.path().join("file")).unwrap();
+        let mut command = home.command(&["send", "-e", "sh login", "--stdin", "dump", to]);
+        succeeded(&command.stdin(file).output().unwrap());
+        assert_eq!(dump(&home), "stored");
+    }
+}
+
+#[test]
+fn pipe_through_a_ticket_keeps_the_existing_file() {
+    for (existing, code) in [("replace", 1), ("keep-both", 0)] {
+        let home = Home::new();
+        fs::create_dir(home.path().join("in")).unwrap();
+        fs::write(home.path().join("in/dump"), "good").unwrap();
+        let recv = ["recv", "in", "--existing", existing, "--listen", "127.0.0.1:0"];
+        let mut receiver = Running::spawn(&mut home.command(&recv));
+        let mut lines = std::iter::repeat_with(|| receiver.line());
+        let ticket = lines.find_map(|line| Some(line["ticket"].as_str()?.to_owned())).unwrap();
+
+        let (output, _) = send_pipe(&home, &["dump", &ticket], "half");
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        assert_eq!(dump(&home), "good");
+        assert_eq!(home.path().join("in/dump (1)").exists(), code == 0);
+    }
+}
+
+#[test]
+fn pipe_does_not_replace_a_file_that_appears_meanwhile() {
+    let (home, _receiver, address) = receiving();
+    let mut command = home.command(&["send", "--stdin", "late", &address]);
+    let mut sender = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    sender.stdin.as_mut().unwrap().write_all(b"half").unwrap();
+    eventually_blocking("the partial file", || has_partial_file(&home));
+    fs::write(home.path().join("in/late"), "good").unwrap();
+    failed(&sender.wait_with_output().unwrap(), 1, "the name exists");
+    assert_eq!(fs::read_to_string(home.path().join("in/late")).unwrap(), "good");
+}
+
 /// Ctrl-C signals a whole pipeline. The sender can get the end of its input before its signal.
 #[test]
 fn interrupted_pipe_replaces_nothing() {
     let (home, _receiver, address) = receiving();
     for stop in [Signal::INT, Signal::TERM] {
-        let mut command = home.command(&["send", "--stdin", "dump", &address]);
+        let mut command = home.command(&["send", "--stdin", "--force", "dump", &address]);
         let mut sender = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut pipe = sender.stdin.take().unwrap();
         pipe.write_all(b"cut off").unwrap();

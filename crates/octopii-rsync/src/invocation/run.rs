@@ -19,6 +19,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use octopii::rpc::{Bincode, Codec};
 use octopii::{Code, NodeBuilder, OctopiiRuntime};
+use octopii_ssh::internal::paths::LinkPolicy;
 use octopii_ssh::internal::{
     self as ssh, ErrorKind, LoginTimeout, Session, SessionPlan, StopSignal, Stopped, Task,
     TemporaryNode, Transport,
@@ -191,6 +192,9 @@ fn plan_login(
         task: Task::Rsync,
         file: None,
         more: Vec::new(),
+        // Both ends check their own paths, as their options ask.
+        links: LinkPolicy::Insecure,
+        suspects: Vec::new(),
         job: Bincode::encode(&job).map_err(|e| Error::new(ExitCode::USAGE, e.to_string()))?,
         launch: paths::launch(options)?,
         program: paths::login_program(options),
@@ -282,7 +286,7 @@ impl From<ssh::Error> for Error {
             ErrorKind::Stopped => ExitCode::INTERRUPTED,
             ErrorKind::Unreachable => ExitCode::UNREACHABLE,
             ErrorKind::TimedOut => ExitCode::TIMEOUT,
-            ErrorKind::Failed => ExitCode::PROTOCOL,
+            ErrorKind::Usage | ErrorKind::Failed => ExitCode::PROTOCOL,
         };
         Self::new(code, error.to_string())
     }

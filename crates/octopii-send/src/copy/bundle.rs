@@ -125,7 +125,8 @@ async fn transfer(
     peer: &(String, SocketAddr),
 ) -> Result<(Bundle, Receipt), TransferError> {
     let dir = Path::new(".").join(items[0].path.with_file_name(""));
-    let bundle = Bundle::open(&dir, items.iter().map(|item| name_of(item).to_owned()))?;
+    let names = items.iter().map(|item| name_of(item).to_owned());
+    let bundle = Bundle::open(&job.node.transfer_service().vfs(), &dir, names)?;
     let peers = std::slice::from_ref(peer);
     let mut options = items[0].options.clone();
     let start = TransferStart { source: &dir, peers, kind: TransferKind::Bundle };

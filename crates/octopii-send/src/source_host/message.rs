@@ -197,7 +197,7 @@ impl From<&Error> for WireFailure {
 
 impl From<WireFailure> for Error {
     fn from(fault: WireFailure) -> Self {
-        let kinds = [ErrorKind::Unknown, ErrorKind::Unreachable];
+        let kinds = [ErrorKind::Usage, ErrorKind::Unknown, ErrorKind::Unreachable];
         let kind = kinds.into_iter().find(|kind| *kind as u8 == fault.code);
         Self::new(kind.unwrap_or(ErrorKind::Failed), fault.message)
     }

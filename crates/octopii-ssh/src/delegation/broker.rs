@@ -67,6 +67,7 @@ impl LoginBroker {
             source_port: if is_destination { 0 } else { hosts.data_port },
             retries: hosts.retries,
             is_watch: hosts.is_watch,
+            links: hosts.links,
         };
 
         // All logins share the terminal, and the upload.

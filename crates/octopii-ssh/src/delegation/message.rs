@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::paths::address::HostPath;
+use crate::paths::foreign_links::LinkPolicy;
 use crate::protocol::message::Started;
 use crate::protocol::probe::ProbeTokens;
 use crate::protocol::transport::Transport;
@@ -25,6 +26,7 @@ pub(super) struct SourceHostConfig {
     pub(super) source_port: u16,
     pub(super) retries: u32,
     pub(super) is_watch: bool,
+    pub(super) links: LinkPolicy,
 }
 
 /// A [`HostPath`] for serde, which refuses a `PathBuf` that is not UTF-8.

@@ -64,6 +64,8 @@ impl SessionPlan {
             task: self.task,
             file: self.file.clone(),
             more: self.more.clone(),
+            links: self.links,
+            suspects: self.suspects.clone(),
             tcp: self.transport == Transport::Tcp,
             bulk: self.transport == Transport::Auto,
             silence: self.silence,

@@ -53,6 +53,8 @@ fn plan() -> SessionPlan {
         task: Task::Share { archive: false, copied: Default::default() },
         file: None,
         more: Vec::new(),
+        links: LinkPolicy::Checked,
+        suspects: Vec::new(),
         job: Vec::new(),
         launch: LaunchMethod::Script,
         program: "ssh".into(),

@@ -1,46 +1,114 @@
 //! Finds the symbolic links of other users in the paths that root types. All functions block.
 //!
 //! A user who can write to a directory on the way could lead root anywhere. The link of another
-//! user is therefore safe only if that user owns its target. `octopii rsync` refuses other links,
-//! and the other commands warn of them.
+//! user is therefore safe only if that user owns its target. Every command refuses other links,
+//! unless it has `--insecure-links`.
 
+use std::fs::File;
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
-use std::{fmt, io};
 
 use octopii::transfer::display_path;
 use octopii_vfs::{RealVfs, Vfs};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use crate::error::Error;
 
 /// Maximum number of symbolic links in one lookup, as in Linux.
 pub const MAX_LINKS: usize = 40;
 
+#[cfg(target_os = "linux")]
+const LOOKUP: OFlags = OFlags::PATH;
+#[cfg(not(target_os = "linux"))]
+const LOOKUP: OFlags = OFlags::RDONLY;
+
+/// Which symbolic links root follows. Other users follow all links.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LinkPolicy {
+    /// All but a [`ForeignLink`].
+    Checked,
+    /// All of them.
+    Insecure,
+}
+
 /// A link whose owner is neither root nor the owner of its target.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the symlink {} belongs to user {user}, but its target does not: use the target's path \
+     instead, or add --insecure-links",
+    display_path(.path)
+)]
 pub struct ForeignLink {
-    pub(crate) path: PathBuf,
+    path: PathBuf,
     user: u32,
 }
 
-/// Why a path was not resolved.
-pub enum ResolveError {
-    /// The path leads through this link.
-    Foreign(ForeignLink),
-    /// A lookup has failed.
-    Io(io::Error),
+impl ForeignLink {
+    /// Returns the link that has caused `error`.
+    pub fn of(error: &io::Error) -> Option<&Self> {
+        error.get_ref()?.downcast_ref()
+    }
 }
 
-/// Returns the absolute path without links, or `None` if only the kernel can follow them. The path
-/// need not exist.
-pub fn resolve(typed: &Path) -> Result<Option<PathBuf>, ResolveError> {
-    walk(PathBuf::new(), &std::path::absolute(typed)?, &mut 0)
+impl LinkPolicy {
+    /// Returns the policy of a command with or without `--insecure-links`.
+    pub fn new(is_insecure: bool) -> Self {
+        if is_insecure { Self::Insecure } else { Self::Checked }
+    }
+
+    /// Returns whether this process refuses any link.
+    pub fn is_active(self) -> bool {
+        self == Self::Checked && rustix::process::geteuid().is_root()
+    }
+
+    /// Fails with a usage error if `typed` leads through a [`ForeignLink`]. The command meets any
+    /// other error again when it opens the path.
+    pub fn check(self, typed: &Path) -> Result<(), Error> {
+        match self.resolve(typed) {
+            Err(error) if ForeignLink::of(&error).is_some() => Err(Error::usage(error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the absolute path without links, or `None` if any link may be followed, or only the
+    /// kernel can follow them. The path need not exist. The error can be a [`ForeignLink`].
+    pub fn resolve(self, typed: &Path) -> io::Result<Option<PathBuf>> {
+        if !self.is_active() {
+            return Ok(None);
+        }
+        walk(PathBuf::new(), &std::path::absolute(Path::new(".").join(typed))?, &mut 0)
+    }
+
+    /// Fails unless `typed` leads to the `opened` device and inode, through links that may be
+    /// followed. A link that has appeared only for the moment of the opening so does not help.
+    pub fn check_opened(self, typed: &Path, opened: (u64, u64)) -> io::Result<()> {
+        let Some(real) = self.resolve(typed)? else { return Ok(()) };
+        if status_without_links(&real)?.attributes.id == opened { Ok(()) } else { Err(replaced()) }
+    }
+
+    /// Opens a log or a list, which can also be a pipe or a device.
+    pub fn open_file(self, typed: &Path, flags: OFlags) -> io::Result<File> {
+        let flags = flags | OFlags::CLOEXEC;
+        let mode = Mode::from_raw_mode(0o666);
+        let Some(real) = self.resolve(typed)? else {
+            return Ok(rustix::fs::open(typed, flags, mode)?.into());
+        };
+
+        let lookup = LOOKUP | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let mut dir = rustix::fs::open("/", lookup, Mode::empty())?;
+        for name in real.parent().into_iter().flatten().skip(1) {
+            dir = rustix::fs::openat(dir, name, lookup, Mode::empty())?;
+        }
+        let name = real.file_name().ok_or(Errno::ISDIR)?;
+        Ok(rustix::fs::openat(dir, name, flags | OFlags::NOFOLLOW, mode)?.into())
+    }
 }
 
 /// Returns `None` in `/proc`, whose links only the kernel can follow. `/dev/stdout` leads there.
-fn walk(
-    mut real: PathBuf,
-    rest: &Path,
-    links: &mut usize,
-) -> Result<Option<PathBuf>, ResolveError> {
+fn walk(mut real: PathBuf, rest: &Path, links: &mut usize) -> io::Result<Option<PathBuf>> {
     for part in rest.components() {
         match part {
             Component::ParentDir => drop(real.pop()),
@@ -57,7 +125,7 @@ fn walk(
         };
         *links += 1;
         if *links > MAX_LINKS {
-            return Err(io::Error::from(Errno::LOOP).into());
+            return Err(Errno::LOOP.into());
         }
 
         let target = walk(real.with_file_name(""), &real.read_link()?, links)?;
@@ -65,13 +133,14 @@ fn walk(
         // In a user namespace, `/dev/stdin` belongs to nobody.
         let is_of_system = link.uid() == 0 || real.parent() == Some(Path::new("/dev"));
         if !is_of_system && owner != Some(link.uid()) {
-            return Err(ResolveError::Foreign(ForeignLink { path: real, user: link.uid() }));
+            let foreign = ForeignLink { path: real, user: link.uid() };
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, foreign));
         }
 
         // The owner must be that of the link whose target was read.
         let again = real.symlink_metadata()?;
         if (again.ino(), again.ctime_nsec()) != (link.ino(), link.ctime_nsec()) {
-            return Err(replaced().into());
+            return Err(replaced());
         }
         let Some(target) = target else { return Ok(None) };
         real = target;
@@ -84,28 +153,11 @@ fn owner_of(real: &Path) -> Option<u32> {
 }
 
 /// Returns the status of an absolute path, and follows no link on the way.
-pub fn status_without_links(real: &Path) -> io::Result<octopii_vfs::Status> {
+fn status_without_links(real: &Path) -> io::Result<octopii_vfs::Status> {
     RealVfs.open_dir("/".as_ref())?.status(&PathBuf::from_iter(real.components().skip(1)))
 }
 
 /// Returns the error for a path that has changed during its check.
 pub fn replaced() -> io::Error {
     io::Error::other("the path changed while it was being checked: repeat the command")
-}
-
-impl From<io::Error> for ResolveError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
-}
-
-impl fmt::Display for ForeignLink {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "the symlink {} belongs to user {}, but its target does not",
-            display_path(&self.path),
-            self.user
-        )
-    }
 }

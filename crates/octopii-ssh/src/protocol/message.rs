@@ -11,6 +11,8 @@ use octopii::internal::{CopyLinks, SentTotals};
 use serde::{Deserialize, Serialize};
 
 use super::probe::ProbeTokens;
+use crate::paths::foreign_links::LinkPolicy;
+use crate::paths::mistakes::SuspectPattern;
 
 /// The version of this program. A host serves only a command that has the same one.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -56,6 +58,8 @@ pub(crate) enum Message {
     /// The remote side cannot do the task, and ends. A source host also gets this when the command
     /// has lost a destination.
     Failed(String),
+    /// Like `Failed`, for a mistake in the command line.
+    Mistake(String),
     Ping(u64),
     Pong(Pong),
     /// Asks for a probe to this port, at the address of the login or of the source host.
@@ -85,6 +89,10 @@ pub(crate) struct Request {
     pub(crate) file: Option<OsString>,
     /// Further paths to share.
     pub(crate) more: Vec<OsString>,
+    /// The symbolic links that the remote side follows, if it runs as root.
+    pub(crate) links: LinkPolicy,
+    /// The patterns to compare with the path.
+    pub(crate) suspects: Vec<SuspectPattern>,
     /// Whether the remote side also listens on TCP, and relays over it.
     pub(crate) tcp: bool,
     /// Whether the remote side takes part in bulk connections.

@@ -65,9 +65,6 @@ impl InboxDir {
 /// returns its name.
 fn split_file(typed: &OsStr, file: Option<&OsStr>) -> Result<(PathBuf, Option<String>), Error> {
     let path = expand_home(typed)?;
-    if !path.exists() && !path.parent().is_some_and(Path::is_dir) {
-        advice::warn_of_literal_path(&path);
-    }
 
     // Several sources, or a directory, always go into the typed path.
     let Some(file) = file else { return Ok((path, None)) };

@@ -10,6 +10,7 @@ use octopii::transfer::{SharedPath, display_path, encode_name};
 use octopii::{NodeBuilder, NodeId};
 
 use crate::error::Error;
+use crate::paths::foreign_links::LinkPolicy;
 use crate::paths::shell::{WILDCARDS, expand_home};
 
 /// The shared paths of one login.
@@ -23,7 +24,10 @@ pub(super) struct SharedPaths {
 impl SharedPaths {
     /// Shares at least the first of the `typed` paths. Ends before a further one that cannot be
     /// shared, which the command then asks for with another login.
-    pub(super) fn find<'a>(typed: impl Iterator<Item = &'a OsString>) -> Result<Self, Error> {
+    pub(super) fn find<'a>(
+        typed: impl Iterator<Item = &'a OsString>,
+        links: LinkPolicy,
+    ) -> Result<Self, Error> {
         let mut shares = Self::default();
         for typed in typed {
             let (path, pattern) = split_pattern(typed)?;
@@ -31,7 +35,7 @@ impl SharedPaths {
 
             let is_first = shares.fetched.is_empty();
             let is_taken = shares.by_name.get(&name).is_some_and(|other| *other != path);
-            if !is_first && (is_taken || !can_share(&path)) {
+            if !is_first && (is_taken || !can_share(&path, links)) {
                 break;
             }
 
@@ -58,6 +62,7 @@ impl SharedPaths {
                 .name(name)
                 .permits(move |peer| peer.node_id == client)
                 .among(Arc::clone(&all))
+                .follow_requested_links()
                 .copy_links(links);
             builder = builder.share_path(if archive { share.archive() } else { share });
         }
@@ -82,8 +87,8 @@ fn split_pattern(typed: &OsStr) -> Result<(PathBuf, String), Error> {
     Ok((Path::new(".").join(existing), format!("/{rest}{slash}")))
 }
 
-fn can_share(path: &Path) -> bool {
-    path.is_file() || path.read_dir().is_ok()
+fn can_share(path: &Path, links: LinkPolicy) -> bool {
+    links.check(path).is_ok() && (path.is_file() || path.read_dir().is_ok())
 }
 
 /// Returns the name under which `path` is shared.

@@ -21,6 +21,7 @@ use crate::error::Error;
 use crate::machine::Machine;
 use crate::node::{self, NodeNetworkConfig, TemporaryNode};
 use crate::paths::advice;
+use crate::paths::mistakes::check_new_names;
 use crate::paths::shell::expand_home;
 use crate::protocol::message::{PORT_WAIT, Request, Started, Task};
 
@@ -50,10 +51,11 @@ pub(super) async fn start(
     let task = request.task;
     let identity = Identity::from_pem(&request.identity).map_err(Error::failed)?;
 
+    check_path(request)?;
     let typed = [&request.path].into_iter().chain(&request.more);
     let mut shares = SharedPaths::default();
     if matches!(task, Task::Share { .. }) {
-        shares = SharedPaths::find(typed.clone())?;
+        shares = SharedPaths::find(typed.clone(), request.links)?;
     }
     warn_of_links(task, typed.take(shares.fetched.len().max(1)));
 
@@ -74,7 +76,7 @@ pub(super) async fn start(
         node: Arc::default(),
         answer: OnceLock::new(),
     };
-    let permit = |builder| prepared.permit(builder);
+    let permit = |builder| prepared.permit(request.links.restrict(builder));
     let network = NodeNetworkConfig {
         machine,
         bind,
@@ -150,16 +152,23 @@ async fn reclaim(machine: &dyn Machine, addr: SocketAddr) -> SocketAddr {
     addr
 }
 
-/// Warns of surprising symbolic links in the `typed` paths of a task.
-fn warn_of_links<'a>(task: Task, typed: impl Iterator<Item = &'a OsString>) {
-    // `octopii rsync` has its paths in the job, and refuses the links of other users.
-    if matches!(task, Task::Rsync) {
-        return;
+/// Fails if the path of the request is a mistake.
+fn check_path(request: &Request) -> Result<(), Error> {
+    match request.task {
+        // Its paths are in the job.
+        Task::Rsync => return Ok(()),
+        Task::Share { .. } => {}
+        Task::Receive(_) | Task::ReceiveFrom(_) | Task::Release => check_new_names(&request.path)?,
     }
-    let paths: Vec<_> = typed.filter_map(|typed| expand_home(typed).ok()).collect();
-    advice::warn_of_foreign_links(&paths);
+    let path = expand_home(&request.path)?;
+    request.links.check(&path)?;
+    request.suspects.iter().try_for_each(|suspect| suspect.check(&path))
+}
+
+/// Warns of the symbolic links among the `typed` paths, if the task keeps all other links.
+fn warn_of_links<'a>(task: Task, typed: impl Iterator<Item = &'a OsString>) {
     if matches!(task, Task::Share { archive: true, copied } if copied.selected() != CopyLinks::All)
     {
-        advice::warn_of_followed_links(paths.iter());
+        advice::warn_of_followed_links(typed.filter_map(|typed| expand_home(typed).ok()));
     }
 }

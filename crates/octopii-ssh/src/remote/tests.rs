@@ -14,6 +14,7 @@ use tokio::io::DuplexStream;
 use super::*;
 use crate::delegation::Delegation;
 use crate::node::{self, NodeNetworkConfig};
+use crate::paths::foreign_links::LinkPolicy;
 use crate::protocol::message::ReceivePermissions;
 use crate::protocol::permits::{Permit, Permits};
 
@@ -112,6 +113,8 @@ impl Scene {
             task,
             file: None,
             more: Vec::new(),
+            links: LinkPolicy::Checked,
+            suspects: Vec::new(),
             job,
         };
         let side = RemoteSide { machine: this_machine(), runtime: &self.runtime, jobs: &NoJobs };

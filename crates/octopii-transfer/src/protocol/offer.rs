@@ -255,12 +255,18 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
 }
 
 fn decode_extension(r: &mut BodyReader<'_>) -> Result<(OfferExtension, Option<Inode>), Malformed> {
-    let known = FLAG_ATTRIBUTES | FLAG_SAMPLE | FLAG_REFERENCES | FLAG_INODE | FLAG_DIFFERENCES | FLAG_NO_REPLACE;
+    let known = FLAG_ATTRIBUTES
+        | FLAG_SAMPLE
+        | FLAG_REFERENCES
+        | FLAG_INODE
+        | FLAG_DIFFERENCES
+        | FLAG_NO_REPLACE;
     let flags = r.flags(known, "the request that opens a transfer has unknown extension flags")?;
     let references = flags & FLAG_REFERENCES != 0;
     let differences = flags & FLAG_DIFFERENCES != 0;
     let no_replace = flags & FLAG_NO_REPLACE != 0;
-    let mut extension = OfferExtension { references, differences, no_replace, ..OfferExtension::default() };
+    let mut extension =
+        OfferExtension { references, differences, no_replace, ..OfferExtension::default() };
     if flags & FLAG_ATTRIBUTES != 0 {
         extension.attributes = Some((r.mode()?, r.time()?));
     }

@@ -346,7 +346,8 @@ impl AdmittedOffer {
 /// Keeps content that may be incomplete from replacing a file, also one that appears during the
 /// transfer. Blocks.
 fn forbid_replacing(vfs: &dyn Vfs, destination: &mut Destination) -> Result<(), Refusal> {
-    let Destination::File { dir, name, existing: existing @ Existing::Replace } = destination else {
+    let Destination::File { dir, name, existing: existing @ Existing::Replace } = destination
+    else {
         return Ok(());
     };
     // The name comes from the sender, who must learn nothing about other directories.

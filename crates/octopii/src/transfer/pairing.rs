@@ -17,6 +17,7 @@ use octopii_macros::compile_once;
 use octopii_transfer::{ReceivePolicy, TreePolicy};
 use octopii_transport::internal::join_with_ticket_over;
 use octopii_transport::{ConnectError, Connection, NodeId, PeerRole, Ticket, TicketUse};
+use octopii_vfs::{RealVfs, Vfs};
 use tempfile::TempDir;
 
 use self::admission::TicketAuthority;
@@ -169,7 +170,16 @@ impl Pairing {
         settings: &Settings,
     ) -> Result<Self, PairingError> {
         let lifetime = (!options.reusable).then_some(options.lifetime);
-        Self::issue_for(lifetime, runtime, permits, options, advertised, settings).await
+        Self::issue_for(
+            lifetime,
+            runtime,
+            permits,
+            options,
+            advertised,
+            settings,
+            RealVfs::shared(),
+        )
+        .await
     }
 
     /// Issues a ticket that expires after `lifetime`, even if it is reusable. For the command; no
@@ -183,6 +193,7 @@ impl Pairing {
         options: PairingOptions,
         advertised: &[SocketAddr],
         settings: &Settings,
+        vfs: Arc<dyn Vfs>,
     ) -> Result<Self, PairingError> {
         let key = own_key(runtime, &options).await?;
         let expires = lifetime.map(|lifetime| runtime.executor().deadline(lifetime));
@@ -192,7 +203,8 @@ impl Pairing {
         let any: IpAddr =
             if has_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
         let start_at = |bind| {
-            start(runtime, &identity, bind, &options, settings, Some(Arc::clone(&authority)))
+            let authority = Some(Arc::clone(&authority));
+            start(runtime, &identity, bind, &options, settings, Arc::clone(&vfs), authority)
         };
         let started = match options.bind {
             Some(bind) => start_at(bind).await,
@@ -235,13 +247,27 @@ impl Pairing {
         options: PairingOptions,
         settings: &Settings,
     ) -> Result<Self, PairingError> {
+        Self::join_on(runtime, ticket, options, settings, RealVfs::shared()).await
+    }
+
+    /// Like [`join_with`](Self::join_with), with a file system for the node. For the command; no
+    /// part of the API.
+    #[doc(hidden)]
+    #[compile_once]
+    pub async fn join_on(
+        runtime: &OctopiiRuntime,
+        ticket: &Ticket,
+        options: PairingOptions,
+        settings: &Settings,
+        vfs: Arc<dyn Vfs>,
+    ) -> Result<Self, PairingError> {
         let key = own_key(runtime, &options).await?;
         let transport = settings.endpoint.transport;
         let joined =
             join_with_ticket_over(transport, runtime.executor(), ticket, key, JOIN_TIMEOUT).await;
         let (identity, issuer) = joined.map_err(|e| PairingError::of_join(e, ticket))?;
         let bind = crate::client::client_bind_address(&[issuer]);
-        let (node, dir) = start(runtime, &identity, bind, &options, settings, None).await?;
+        let (node, dir) = start(runtime, &identity, bind, &options, settings, vfs, None).await?;
         Ok(Self { node, ticket: ticket.clone(), role: PairingRole::Holder { issuer }, _dir: dir })
     }
 

@@ -12,6 +12,7 @@ use octopii::transfer::{Digest, display_path};
 use octopii::vfs::{RealVfs, Vfs};
 use octopii::{Client, Code};
 use octopii_sha256::internal::Sha256;
+use octopii_ssh::internal::paths::LinkPolicy;
 use octopii_ssh::internal::{MustFinish, StopSignal};
 use serde_json::{Value, json};
 
@@ -116,7 +117,7 @@ async fn with_releases(
         return Ok(summary);
     };
     let (summary, (versions, size), lost) =
-        Box::pin(context::releases(client).mirror(dir, copying)).await?;
+        Box::pin(context::releases(client, LinkPolicy::Insecure).mirror(dir, copying)).await?;
     for (name, version) in &lost {
         tracing::warn!(
             target: ADVICE,

@@ -40,7 +40,7 @@ pub(super) async fn expand(
             return Ok(vec![(path.clone(), None)]);
         }
         let exclude = pull.exclude_matches()?;
-        let found = search.find(&path, &exclude).await?;
+        let found = search.find(&path, &exclude, delivery.session.is_some()).await?;
         unreadable.append(&mut search.unreadable);
         // The only match must be certain.
         if pull.needs_one
@@ -92,8 +92,8 @@ pub(super) async fn is_directory(delivery: &mut Delivery, path: &str) -> Result<
     Ok(search.found.iter().any(|found| found.name == path))
 }
 
-/// Warns of each pattern whose two readings match different entries in the directory at `path`.
-pub(super) async fn warn_of_readings(
+/// Fails if the two readings of a pattern match different entries in the directory at `path`.
+pub(super) async fn check_readings(
     delivery: &mut Delivery,
     pull: &PullContent,
     path: &str,
@@ -114,5 +114,5 @@ pub(super) async fn warn_of_readings(
         }
         found
     };
-    Ok(delivery.stop.guard(STOPPED, pin!(pull.warn_of_readings(path, list))).await?)
+    delivery.stop.guard(STOPPED, pin!(pull.check_readings(path, list))).await?
 }

@@ -42,7 +42,7 @@ impl SourcePlanner for ArgumentPlanner {
 
     async fn plan(&self, host: &SourceHost<'_>) -> io::Result<Result<DelegatedPlan, Failure>> {
         let found = host.find(&self.sources.paths).await?;
-        // A listing only serves a warning. The order that follows meets any error again.
+        // A listing only serves to find a mistake. The order that follows meets any error again.
         let list = async |dir: &Path| host.list(dir).await.unwrap_or_default();
         Ok(self.sources.plan(found, &list, self.output).await)
     }

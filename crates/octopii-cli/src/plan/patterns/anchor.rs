@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use octopii::transfer::Exclude;
 
-/// Maximum number of entries that [`find`] reads. It only serves a warning.
+/// Maximum number of entries that [`find`] reads. It only looks for a mistake.
 pub(crate) const MAX_READ: usize = 10_000;
 
 /// Returns the patterns for the content of `dir` that mean the same as a line of the `.gitignore`

@@ -1,62 +1,157 @@
-//! Patterns that are valid, but match only names that hardly any file has.
+//! Patterns that are valid, but hardly do what their user wants. Such a pattern would send a secret
+//! or delete what it should protect, so it stops the command. A `.gitignore` is exempt, because it
+//! is often the work of others.
 
-use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
-use octopii_ssh::internal::paths::and_more;
+use octopii::transfer::{Exclude, display_path};
+use octopii_ssh::internal::paths::quoted;
 
-use crate::output::log::ADVICE;
+use super::{DirectoryEntries, FilterPatterns, PatternLine, anchor, second_readings, spellings};
+use crate::exit::Failure;
 
-/// Warns once of each kind of mistake. Each pattern comes after its place on the command line or in
-/// a file.
-pub(super) fn warn<'a>(patterns: impl Iterator<Item = (&'a str, &'a str)>) {
-    let mut origins = BTreeMap::<_, Vec<_>>::new();
-    for (origin, pattern) in patterns {
-        if let Some(mistake) = find(pattern) {
-            origins.entry(mistake).or_default().push(origin);
-        }
+/// Why a pattern matches only names that hardly any file has.
+struct SpellingMistake {
+    advice: &'static str,
+    /// The pattern that matches those names. `None` if there are none.
+    literal: Option<String>,
+}
+
+/// Fails if a pattern seems to be written for another program. `sources` are the typed paths with
+/// which a pattern can begin.
+pub(super) fn check_spelling(line: &PatternLine, sources: &[PathBuf]) -> Result<(), Failure> {
+    let text = line.text.trim_end_matches(['\r', ' ']);
+    // An indented comment is meant to match nothing.
+    if line.base.is_some() || text.trim_start().starts_with('#') {
+        return Ok(());
     }
-    for (mistake, origins) in origins {
-        tracing::warn!(target: ADVICE, "{}{}: {mistake}", origins[0], and_more(origins.len() - 1));
+    let (negation, pattern) = super::split_negation(text);
+    let Some(SpellingMistake { advice, literal }) = find(pattern, sources) else { return Ok(()) };
+
+    let mut message = format!("{}: {advice}", line.origin);
+    if let Some(literal) = literal {
+        let literal = format!("{negation}{literal}");
+        let literal = if line.is_from_file { literal } else { quoted(literal.as_ref()) };
+        message += &format!("; to match such a name, write {literal}");
+    }
+    Err(Failure::usage(message))
+}
+
+fn find(pattern: &str, sources: &[PathBuf]) -> Option<SpellingMistake> {
+    let mistake = |advice, literal| Some(SpellingMistake { advice, literal: Some(literal) });
+    let escaped_at = |at: usize| format!("{}\\{}", &pattern[..at], &pattern[at..]);
+
+    if pattern.trim() != pattern {
+        let bracket = |c: char| if c.is_whitespace() { format!("[{c}]") } else { c.to_string() };
+        return mistake(
+            "the white space around the pattern would be part of the file name: remove it",
+            pattern.chars().map(bracket).collect(),
+        );
+    }
+    let is_within = |quote| pattern.starts_with(quote) && pattern.ends_with(quote);
+    if is_within('"') || is_within('\'') {
+        return mistake(
+            "the quotes around the pattern would be part of the file name: remove them",
+            escaped_at(0),
+        );
+    }
+    if [" # ", "  #", "\t#"].iter().any(|comment| pattern.contains(comment)) {
+        return mistake(
+            "a comment after a pattern would be part of the file name: move it to its own line",
+            pattern.replace(" #", " \\#").replace("\t#", "\t\\#"),
+        );
+    }
+    if has_unresolved_name(pattern) && !sources.iter().any(|source| names(pattern, source)) {
+        return Some(SpellingMistake {
+            advice: "a pattern does not resolve `~`, `.` or `..`: write it relative to the source \
+                     directory",
+            literal: pattern.starts_with("~/").then(|| escaped_at(0)),
+        });
+    }
+    let mut braces = pattern.match_indices('{').filter(|(at, _)| !pattern[..*at].ends_with('\\'));
+    let is_list = |rest: &str| rest.split_once('}').is_some_and(|(list, _)| list.contains(','));
+    if braces.any(|(at, _)| is_list(&pattern[at..])) {
+        return mistake(
+            "braces in a pattern are not expanded: write one pattern for each choice",
+            pattern.replace("\\{", "{").replace('{', "\\{"),
+        );
+    }
+    let escapes_letter =
+        pattern.split('\\').skip(1).any(|rest| rest.starts_with(char::is_alphanumeric));
+    if escapes_letter && !pattern.contains("\\\\") {
+        return mistake(
+            "a backslash in a pattern does not separate directories: write /",
+            pattern.replace('\\', "\\\\"),
+        );
+    }
+    None
+}
+
+fn has_unresolved_name(pattern: &str) -> bool {
+    let mut names = pattern.trim_start_matches("./").split('/');
+    pattern.starts_with("~/") || names.any(|name| name == "." || name == "..")
+}
+
+/// Returns whether a pattern matches the typed path of a `source`, or begins with it.
+pub(super) fn names(pattern: &str, source: &Path) -> bool {
+    let mut exclude = Exclude::default();
+    exclude.add(pattern);
+    let is_plain = |rest: &str| rest.split('/').all(|name| name != "." && name != "..");
+    spellings(source).iter().any(|spelling| exclude.matches(spelling, true))
+        || second_readings(pattern, source, true).iter().any(|(_, rest)| is_plain(rest))
+}
+
+impl FilterPatterns {
+    /// Fails if an earlier pattern excludes what this `line` includes.
+    pub(super) fn check_has_effect(&self, line: &PatternLine) -> Result<(), Failure> {
+        let text = line.text.trim();
+        let is_excluded = |name: &str| self.all.matches(Path::new(name), text.ends_with('/'));
+        // Another wildcard can match the `*` itself, as in `?.jpg`.
+        if is_excluded(text) && is_excluded(&text.replace('*', "name")) {
+            return Err(Failure::usage(format!(
+                "{} has no effect, because an earlier --exclude matches it: put it before that \
+                 --exclude, or leave it out",
+                line.origin
+            )));
+        }
+        Ok(())
+    }
+
+    /// Fails if the two readings of a pattern match different entries. `list` reads a directory
+    /// below `dir`.
+    pub(in crate::plan) async fn check_readings(
+        &self,
+        dir: &Path,
+        is_alone: bool,
+        list: &impl AsyncFn(&Path) -> DirectoryEntries,
+    ) -> Result<(), Failure> {
+        for pattern in self.typed() {
+            for (head, rest) in second_readings(pattern, dir, is_alone) {
+                // With the name twice, the user has told the two directories apart.
+                if rest.starts_with(&format!("/{head}/")) {
+                    continue;
+                }
+                if let Some(path) = ambiguity(list, head, &rest[1..]).await {
+                    let path = display_path(&dir.join(path));
+                    return Err(Failure::usage(format!(
+                        "the pattern {pattern} is ambiguous, because {head} can mean a \
+                         subdirectory or the source directory itself: to match {path}, write \
+                         {rest}; for the subdirectory, write {head}/{head}{rest}"
+                    )));
+                }
+            }
+        }
+        Ok(())
     }
 }
 
-fn find(pattern: &str) -> Option<&'static str> {
-    // An indented comment is meant to match nothing.
-    if pattern.trim_start().starts_with('#') {
-        return None;
-    }
-    let pattern = pattern.trim_start_matches('!').trim_end_matches(['\r', ' ']);
-    let is_quoted =
-        ['"', '\''].into_iter().any(|quote| pattern.starts_with(quote) && pattern.ends_with(quote));
-    let braced = pattern.split_once('{').and_then(|(_, rest)| rest.split_once('}'));
-    let escapes_letter =
-        pattern.split('\\').skip(1).any(|rest| rest.starts_with(char::is_alphanumeric));
-    let has_dots =
-        pattern.trim_start_matches("./").split('/').any(|name| name == "." || name == "..");
-    if pattern.trim() != pattern {
-        Some(
-            "the white space around the pattern is matched as part of the file name: remove the \
-             white space",
-        )
-    } else if is_quoted {
-        Some(
-            "the quotes around the pattern are matched as part of the file name: remove the quotes",
-        )
-    } else if pattern.contains(" # ") || pattern.contains("  #") || pattern.contains("\t#") {
-        Some(
-            "a comment after a pattern is matched as part of the file name: move the comment to \
-             its own line, or write \\# for a literal #",
-        )
-    } else if pattern.starts_with("~/") || has_dots {
-        Some(
-            "a pattern does not resolve `~`, `.` or `..`: write the pattern relative to the \
-             source directory",
-        )
-    } else if braced.is_some_and(|(list, _)| list.contains(',')) {
-        Some("braces in a pattern are not expanded: write one pattern for each choice")
-    } else if escapes_letter && !pattern.contains("\\\\") {
-        Some("a backslash in a pattern does not separate directories: write /")
-    } else {
-        None
-    }
+/// Returns an entry that `{head}/{rest}` matches only if `head` is the name of the directory,
+/// although it can also be a directory inside.
+pub(super) async fn ambiguity(
+    list: &impl AsyncFn(&Path) -> DirectoryEntries,
+    head: &str,
+    rest: &str,
+) -> Option<PathBuf> {
+    anchor::find(list, &format!("{head}/"), None).await?;
+    anchor::find(list, rest, Some(&format!("{head}/{rest}"))).await
 }

@@ -9,7 +9,7 @@ use octopii_send::internal::{DelegatedPlan, SendItem, SendItemKind};
 use octopii_sha256::internal::HashCache;
 use octopii_ssh::internal::{HostPath, Permit, Permits, SessionPlan, Task};
 
-use super::hosts::{consent, only_file, warn_of_slashes};
+use super::hosts::{consent, only_file, suspect_patterns, warn_of_slashes};
 use super::items::{
     check_names_differ, name_at_peer, report_excluded, select_listed, tell_of_each_other,
 };
@@ -21,8 +21,8 @@ use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::output::Output;
 use crate::output::command_line::TYPED;
-use crate::plan::patterns::{DirectoryEntries, FilterPatterns, PathKind};
-use crate::plan::surprises::looks_remote;
+use crate::plan::mistakes::looks_remote;
+use crate::plan::patterns::{DirectoryEntries, FilterPatterns, PathKind, TransferEnd};
 use crate::plan::{Plan, list, over_ssh};
 
 /// The options that the source host gets as they are typed.
@@ -56,7 +56,7 @@ const CARRIED: [&str; 26] = [
 ];
 
 /// The options that the user's machine acts on, or that have no effect. All others are refused.
-const LOCAL: [&str; 15] = [
+const LOCAL: [&str; 16] = [
     "data-port",
     "exclude",
     "exclude-from",
@@ -65,6 +65,7 @@ const LOCAL: [&str; 15] = [
     "hard-links",
     "include",
     "include-from",
+    "insecure-links",
     "link-dest",
     "no-upload",
     "progress",
@@ -100,11 +101,15 @@ impl RemoteSources {
         paths.iter().try_for_each(|path| check_source(path, &args))?;
 
         let flags = &args.transfer;
-        let patterns = FilterPatterns::read(&flags.patterns.0)?;
+        let followed = flags.ssh.followed.policy();
+        let patterns = FilterPatterns::read(&flags.patterns.0, &paths, followed)?;
         let list = flags.files_from.as_ref();
-        let listed = list.map(|list| list::read_for_peer(list, flags.recursive)).transpose()?;
+        let listed =
+            list.map(|list| list::read_for_peer(list, flags.recursive, followed)).transpose()?;
         let task = Task::ReceiveFrom(consent(&args));
-        let destinations = over_ssh(hosts, task, &flags.ssh, Some(flags));
+        let suspects = suspect_patterns(&args, &patterns, paths.iter().map(PathBuf::as_path));
+        let destinations =
+            SessionPlan { suspects, ..over_ssh(hosts, task, &flags.ssh, Some(flags)) };
         Ok(Self { host, paths, destinations, args, patterns, listed })
     }
 
@@ -125,7 +130,7 @@ impl RemoteSources {
         check_options(args, &items, false)?;
         for item in items.iter().filter(|item| item.is_directory()) {
             let below = async |below: &Path| list(&item.path.join(below)).await;
-            self.patterns.warn_of_readings(&item.path, is_alone, &below, "").await;
+            self.patterns.check_readings(&item.path, is_alone, &below).await?;
         }
 
         let hosts = &self.destinations.paths;
@@ -157,7 +162,7 @@ impl RemoteSources {
         let is_alone = found.len() == 1;
         let (excluded, found): (Vec<_>, Vec<_>) = found.into_iter().partition(|found| {
             let is_file = matches!(found.kind, FoundSourceKind::File);
-            let is_dir = matches!(found.kind, FoundSourceKind::Directory);
+            let is_dir = matches!(found.kind, FoundSourceKind::Directory { .. });
             self.patterns.excludes_remote(
                 found.path.as_ref(),
                 PathKind { is_file, is_dir },
@@ -174,7 +179,13 @@ impl RemoteSources {
             let path = PathBuf::from(path);
             let kind = match kind {
                 FoundSourceKind::File => SendItemKind::File,
-                FoundSourceKind::Directory => SendItemKind::Directory,
+                FoundSourceKind::Directory { real } => {
+                    self.patterns.check_whole_path(real.as_ref(), &path, TransferEnd::Source)?;
+                    SendItemKind::Directory
+                }
+                FoundSourceKind::Refused(why) => {
+                    return Err(Failure::usage(format!("{}: {why}", self.host.login())));
+                }
                 FoundSourceKind::Unusable(why) if has_several => SendItemKind::Unusable(why),
                 FoundSourceKind::Unusable(why) | FoundSourceKind::Missing(why) => {
                     return Err(self.explain_missing(&path, &why));

@@ -1,14 +1,17 @@
 //! The task that `octopii send` gives its ssh destinations.
 
 use std::ffi::OsString;
+use std::path::Path;
 
-use octopii::transfer::display_path;
+use octopii::transfer::{decode_name, display_path};
 use octopii_send::internal::{SendItem, SendItemKind};
+use octopii_ssh::internal::paths::SuspectPattern;
 use octopii_ssh::internal::{HostPath, LONGEST_OUTAGE, ReceivePermissions, SessionPlan, Task};
 
 use super::items::{name_at_peer, name_of};
 use crate::args::SendArgs;
 use crate::exit::Failure;
+use crate::plan::patterns::FilterPatterns;
 use crate::plan::{ends_with_slash, over_ssh, warn_of_slash};
 use crate::process::hook::Hook;
 
@@ -45,6 +48,16 @@ pub(super) fn copy_to_hosts(
         options.set_idle_timeout(LONGEST_OUTAGE);
     }
     hosts
+}
+
+/// Returns the patterns that can begin with the absolute path of the copy of one of the `sources`.
+pub(super) fn suspect_patterns<'a>(
+    args: &SendArgs,
+    patterns: &FilterPatterns,
+    sources: impl Iterator<Item = &'a Path>,
+) -> Vec<SuspectPattern> {
+    let name = |source| args.name.as_deref().map_or_else(|| name_of(source), decode_name);
+    patterns.suspects_of_copies(&Vec::from_iter(sources.map(|source| (source, name(source)))))
 }
 
 pub(super) fn warn_of_slashes(args: &SendArgs, hosts: &[HostPath], items: &[SendItem]) {

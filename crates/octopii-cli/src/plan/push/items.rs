@@ -17,8 +17,8 @@ use crate::delivery::StreamProducer;
 use crate::exit::Failure;
 use crate::output::{Output, WithFileName};
 use crate::plan::list;
+use crate::plan::mistakes::looks_remote;
 use crate::plan::patterns::FilterPatterns;
-use crate::plan::surprises::looks_remote;
 
 /// Returns the name under which an item arrives.
 pub(super) fn name_at_peer(item: &SendItem) -> OsString {
@@ -29,6 +29,7 @@ pub(super) fn name_at_peer(item: &SendItem) -> OsString {
 pub(super) fn local_items(
     args: &SendArgs,
     paths: Vec<PathBuf>,
+    patterns: &FilterPatterns,
     options: &TransferPlan,
     receivers: usize,
     output: Output,
@@ -37,7 +38,7 @@ pub(super) fn local_items(
         return Ok(vec![stream_item(&paths, producer, options.clone(), receivers)?]);
     }
 
-    let patterns = FilterPatterns::read(&args.transfer.patterns.0)?;
+    let followed = args.transfer.ssh.followed.policy();
     let is_alone = paths.len() == 1;
     let (excluded, paths): (Vec<_>, Vec<_>) =
         paths.into_iter().partition(|path| patterns.excludes(path, is_alone));
@@ -45,6 +46,8 @@ pub(super) fn local_items(
 
     let mut items = Vec::new();
     for path in &paths {
+        followed.check(path)?;
+        patterns.check_source_itself(path)?;
         let kind = match kind_of(path, receivers) {
             Err(why) if paths.len() > 1 && path.symlink_metadata().is_ok() => {
                 SendItemKind::Unusable(why.to_string())
@@ -66,8 +69,9 @@ pub(super) fn local_items(
         tell_of_each_other(&mut items);
     }
     if let Some(list) = &args.transfer.files_from {
-        let read =
-            |dir: &Path| list::read(list, dir, args.transfer.recursive, options.copy_links());
+        let read = |dir: &Path| {
+            list::read(list, dir, args.transfer.recursive, options.copy_links(), followed)
+        };
         select_listed(&mut items, read)?;
     }
     Ok(items)

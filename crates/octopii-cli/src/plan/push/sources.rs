@@ -2,11 +2,12 @@
 //! that each match is one.
 
 use std::ffi::{OsStr, OsString};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use octopii::transfer::{Exclude, display_path};
 use octopii_send::internal::SendItemKind;
-use octopii_ssh::internal::paths::{WILDCARDS, expand_home};
+use octopii_ssh::internal::paths::{LinkPolicy, WILDCARDS, expand_home};
 use serde::{Deserialize, Serialize};
 
 use super::items::kind_of;
@@ -27,7 +28,12 @@ pub(crate) struct FoundSource {
 #[derive(Serialize, Deserialize)]
 pub(super) enum FoundSourceKind {
     File,
-    Directory,
+    Directory {
+        /// The absolute path without symbolic links.
+        real: OsString,
+    },
+    /// The path leads through a link that root does not follow.
+    Refused(String),
     /// The path exists, but cannot be sent for this reason.
     Unusable(String),
     Missing(String),
@@ -35,12 +41,12 @@ pub(super) enum FoundSourceKind {
 
 /// Returns what a typed path stands for on this machine: itself if it exists, and otherwise its
 /// matches in order. There is at least one. Blocks.
-pub(crate) fn find(typed: &Path) -> Vec<FoundSource> {
+pub(crate) fn find(typed: &Path, links: LinkPolicy) -> Vec<FoundSource> {
     let is_pattern = typed.to_string_lossy().contains(WILDCARDS) && !exists(typed);
     let matches = if is_pattern { expand(typed) } else { Ok(Vec::new()) };
     match matches {
-        Ok(matches) if matches.is_empty() => vec![inspect(typed)],
-        Ok(matches) => matches.iter().map(|path| inspect(path)).collect(),
+        Ok(matches) if matches.is_empty() => vec![inspect(typed, links)],
+        Ok(matches) => matches.iter().map(|path| inspect(path, links)).collect(),
         Err(why) => {
             let kind = FoundSourceKind::Missing(Failure::at(typed, why).to_string());
             vec![FoundSource { path: typed.into(), kind }]
@@ -72,14 +78,36 @@ fn exists(typed: &Path) -> bool {
     locate(typed).is_ok_and(|path| path.symlink_metadata().is_ok())
 }
 
-fn inspect(typed: &Path) -> FoundSource {
-    let kind = match locate(typed).and_then(|path| kind_of(&path, 1)) {
-        Ok(SendItemKind::Directory) => FoundSourceKind::Directory,
-        Ok(_) => FoundSourceKind::File,
-        Err(why) if exists(typed) => FoundSourceKind::Unusable(why.to_string()),
+/// Returns whether an error shows that nothing has the path. Behind a directory that cannot be
+/// searched, a match can exist.
+fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+}
+
+fn may_exist(typed: &Path) -> bool {
+    locate(typed).is_ok_and(|path| !path.symlink_metadata().is_err_and(|e| is_absent(&e)))
+}
+
+fn inspect(typed: &Path, links: LinkPolicy) -> FoundSource {
+    let kind = match locate(typed) {
+        Ok(path) => classify(&path, links),
         Err(why) => FoundSourceKind::Missing(why.to_string()),
     };
     FoundSource { path: typed.into(), kind }
+}
+
+fn classify(path: &Path, links: LinkPolicy) -> FoundSourceKind {
+    if let Err(why) = links.check(path) {
+        return FoundSourceKind::Refused(why.to_string());
+    }
+    match kind_of(path, 1) {
+        Ok(SendItemKind::Directory) => {
+            FoundSourceKind::Directory { real: path.canonicalize().unwrap_or_default().into() }
+        }
+        Ok(_) => FoundSourceKind::File,
+        Err(why) if may_exist(path) => FoundSourceKind::Unusable(why.to_string()),
+        Err(why) => FoundSourceKind::Missing(why.to_string()),
+    }
 }
 
 fn expand(typed: &Path) -> Result<Vec<PathBuf>, String> {
@@ -102,7 +130,7 @@ fn expand(typed: &Path) -> Result<Vec<PathBuf>, String> {
     if names_content(typed) {
         paths.iter_mut().for_each(|path| path.push(""));
     }
-    paths.retain(|path| exists(path));
+    paths.retain(|path| may_exist(path));
     Ok(paths)
 }
 
@@ -141,13 +169,14 @@ impl<'a> PathComponent<'a> {
             return Ok(vec![self.text.to_owned()]);
         }
         let dir = locate(dir).map_err(|failure| failure.to_string())?;
-        if !dir.is_dir() {
-            return Ok(Vec::new());
-        }
-
         let unreadable = |e| format!("cannot read {}: {e}", display_path(&dir));
+        let entries = match dir.read_dir() {
+            Err(e) if is_absent(&e) => return Ok(Vec::new()),
+            entries => entries.map_err(unreadable)?,
+        };
+
         let mut names = Vec::new();
-        for entry in dir.read_dir().map_err(unreadable)? {
+        for entry in entries {
             let name = entry.map_err(unreadable)?.file_name();
             if self.matches(&name) {
                 names.push(name);
@@ -188,8 +217,7 @@ mod tests {
 
     #[test]
     fn a_host_cannot_repeat_a_match() {
-        let found =
-            |path: &str| FoundSource { path: path.into(), kind: FoundSourceKind::Directory };
+        let found = |path: &str| FoundSource { path: path.into(), kind: FoundSourceKind::File };
         assert!(are_matches(Path::new("*/*"), &[found("a/z"), found("a.b/c")]));
         assert!(!are_matches(Path::new("*"), &[found("a"), found("a")]));
         assert!(!are_matches(Path::new("*"), &[]));

@@ -440,10 +440,7 @@ fn destination_that_scp_would_read_differently_gets_a_warning() {
         &["send", "login", "web1:tool"],
         "the copy is tool/login; to rename the file instead, use --as tool",
     );
-    scene.warns(&["send", "site", "web1:$HOME/www/"], "no shell on the host expands");
-    scene.warns(&["send", "site", r"web1:My\ Files/"], "no shell on the host expands");
-    scene.warns(&["send", "site", "web1:2222/tmp"], "-e 'ssh -p 2222'");
-    for quiet in ["web1:tool", "web1:other/", "web1:2222/new/", "web1:2026/12/"] {
+    for quiet in ["web1:tool", "web1:other/", "web1:2026/12/"] {
         assert_eq!(scene.warnings(&["send", "login", quiet]), [""; 0]);
     }
 }

@@ -320,30 +320,3 @@ fn a_receiver_names_the_option_that_admits_a_link() {
         );
     }
 }
-
-#[test]
-#[ignore = "needs root: just system-tests"]
-fn root_is_warned_of_the_link_of_another_user() {
-    let scene = Scene::new(&["web1"]);
-    for home in [".", "hosts/web1"] {
-        scene.put(format!("{home}/etc/secret"), "");
-        let link = scene.path(home).join("planted");
-        symlink("etc", &link).unwrap();
-        std::os::unix::fs::lchown(&link, Some(4242), None).unwrap();
-    }
-    for line in [
-        "send planted/secret web1:in/",
-        "send site web1:planted/",
-        "send site web1:planted/live --release",
-        "send site web1: --exclude-from planted/secret",
-        "get web1:planted/secret in/",
-        "get web1:etc/secret planted/new/",
-    ] {
-        scene.warns(
-            &Vec::from_iter(line.split(' ')),
-            "planted belongs to user 4242, but its target does not",
-        );
-    }
-    std::os::unix::fs::chown(scene.path("etc"), Some(4242), None).unwrap();
-    assert_eq!(scene.warnings(&["send", "planted/secret", "web1:in/"]), [""; 0]);
-}

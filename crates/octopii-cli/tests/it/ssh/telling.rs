@@ -3,7 +3,7 @@
 use super::*;
 
 impl Scene {
-    fn line(&self, line: &str) -> Output {
+    pub(super) fn line(&self, line: &str) -> Output {
         self.run(&words(line))
     }
 
@@ -49,28 +49,11 @@ fn surprising_arguments_cause_one_warning() {
         ("send login web1: --link-dest monday", "--link-dest has no effect"),
         ("send -a current web1:", "current: a symlink that you name"),
         ("get -a web1:latest", "latest: a symlink that you name"),
-        ("get web1:[lm]*/site/index.html pages/", "does not follow symlinks"),
         ("send login web1:login.bak", "the copy is login.bak/login"),
         ("send login web1: --delete", "--delete has no effect"),
-        ("send site web1: --include *.css", "--include alone"),
-        ("get web1:login web2:other", "web2:other is not fetched"),
-        ("get web1:login -P 2222", "ssh -p 2222"),
     ] {
         scene.warns(&words(line), warning);
     }
-}
-
-#[test]
-fn a_pattern_that_cannot_match_causes_a_warning() {
-    let scene = Scene::new(&["web1"]);
-    for pattern in
-        ["  key", "\"key\"", "key # private", "key\t", "~/key", "../key", "*.{a,b}", r"css\key"]
-    {
-        scene.put("list", format!("*.log \r\n{pattern}\n  # comment\n{pattern}\n"));
-        scene.warns(&words("send site web1: --exclude-from list"), "list: line 2 and 1 more");
-    }
-    let whole = scene.path("site/css").canonicalize().unwrap();
-    scene.warns(&["send", "site", "web1:", "--exclude", whole.to_str().unwrap()], "write /css");
 }
 
 #[test]

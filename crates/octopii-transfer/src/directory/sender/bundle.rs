@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{DirHandle, DirLayer, Names, RealVfs, Vfs, VfsDir};
+use octopii_vfs::{DirHandle, DirLayer, Names, Vfs, VfsDir};
 use parking_lot::Mutex;
 
 use crate::plan::{ArrivedFile, BUNDLE};
@@ -31,8 +31,12 @@ struct BundleView {
 
 impl Bundle {
     /// Opens the directory that has these names. Blocks.
-    pub fn open(dir: &Path, names: impl Iterator<Item = OsString>) -> Result<Self, SourceError> {
-        let opened = RealVfs.canonicalize(dir).and_then(|real| RealVfs.open_dir(&real));
+    pub fn open(
+        vfs: &Arc<dyn Vfs>,
+        dir: &Path,
+        names: impl Iterator<Item = OsString>,
+    ) -> Result<Self, SourceError> {
+        let opened = vfs.canonicalize(dir).and_then(|real| vfs.open_dir(&real));
         let dir =
             opened.map_err(|e| SourceError::Unreadable { path: dir.into(), error: e.into() })?;
         Ok(Self {

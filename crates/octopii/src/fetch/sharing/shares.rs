@@ -30,6 +30,7 @@ pub struct SharedPath {
     permits: Arc<dyn Fn(&PeerIdentity) -> bool + Send + Sync>,
     allows_archive: bool,
     copy_links: CopyLinks,
+    follows_requested_links: bool,
     all_sources: Arc<[(PathBuf, bool)]>,
 }
 
@@ -42,6 +43,7 @@ impl SharedPath {
             permits: Arc::new(|_| true),
             allows_archive: false,
             copy_links: CopyLinks::Forbidden,
+            follows_requested_links: false,
             all_sources: Arc::default(),
         }
     }
@@ -83,6 +85,13 @@ impl SharedPath {
     pub fn copy_links(self, copy_links: CopyLinks) -> Self {
         Self { copy_links, ..self }
     }
+
+    /// Follows the links to directories in a requested path, as a shell does for a wildcard. Only
+    /// for a caller like that of [`copy_links`](Self::copy_links).
+    #[doc(hidden)]
+    pub fn follow_requested_links(self) -> Self {
+        Self { follows_requested_links: true, ..self }
+    }
 }
 
 impl fmt::Debug for SharedPath {
@@ -98,6 +107,7 @@ pub(super) struct Share {
     pub(super) path: PathBuf,
     pub(super) allows_archive: bool,
     pub(super) copy_links: CopyLinks,
+    follows_requested_links: bool,
     pub(super) all_sources: Arc<[(PathBuf, bool)]>,
 }
 
@@ -182,7 +192,31 @@ impl Share {
             return Ok(OpenedShare::File(real));
         }
         let dir = SharedDir::open(vfs, &self.path)?;
+        if self.follows_requested_links {
+            return self.follow_links(vfs, dir, &below);
+        }
         Ok(OpenedShare::Directory(dir, below))
+    }
+
+    /// Opens the target of each link in `below`. Fails unless these are directories. Blocks.
+    fn follow_links(
+        &self,
+        vfs: &Arc<dyn Vfs>,
+        mut dir: SharedDir,
+        below: &Path,
+    ) -> Result<OpenedShare, SourceError> {
+        let mut whole = self.path.clone();
+        let mut rest = PathBuf::new();
+        for name in below {
+            whole.push(name);
+            rest.push(name);
+            // The request meets any error again, such as that of `..`.
+            if dir.attributes(&rest).is_ok_and(|found| found.kind == EntryKind::Link) {
+                dir = SharedDir::open(vfs, &whole)?;
+                rest.clear();
+            }
+        }
+        Ok(OpenedShare::Directory(dir, rest))
     }
 }
 
@@ -212,6 +246,7 @@ impl Shares {
             path: shared.path.clone(),
             allows_archive: shared.allows_archive,
             copy_links: shared.copy_links,
+            follows_requested_links: shared.follows_requested_links,
             all_sources: Arc::clone(&shared.all_sources),
         };
         share.open(vfs, PathBuf::new()).map_err(|e| match e {

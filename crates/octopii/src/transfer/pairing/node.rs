@@ -9,7 +9,7 @@ use octopii_transfer::{
     TransferOptions, TreeDestination, TreeOffer, TreePolicy,
 };
 use octopii_transport::{Identity, Limits, NodeKey};
-use octopii_vfs::RealVfs;
+use octopii_vfs::{RealVfs, Vfs};
 use tempfile::TempDir;
 
 use super::admission::TicketAuthority;
@@ -37,6 +37,7 @@ pub(super) fn start<'a>(
     bind: SocketAddr,
     options: &PairingOptions,
     settings: &Settings,
+    vfs: Arc<dyn Vfs>,
     authority: Option<Arc<TicketAuthority>>,
 ) -> BoxFuture<'a, Result<(OctopiiNode, TempDir), PairingError>> {
     let state_dir = options.state_dir.as_ref().map(|dir| dir.join("transfers"));
@@ -60,7 +61,8 @@ pub(super) fn start<'a>(
             transfer,
             ..Config::new(dir.path())
         };
-        let mut builder = OctopiiNode::builder(config).settings(settings).temporary_data_dir();
+        let mut builder =
+            OctopiiNode::builder(config).settings(settings).vfs(vfs).temporary_data_dir();
         if let Some(authority) = authority {
             builder = builder.admission(authority);
         }

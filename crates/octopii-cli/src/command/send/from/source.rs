@@ -9,7 +9,7 @@ use octopii::OctopiiRuntime;
 use octopii_send::internal::{
     SendRequest, SourceHostInstruction, SourceHostReport, SourceHostResumption, WireFailure,
 };
-use octopii_ssh::internal::paths::expand_home;
+use octopii_ssh::internal::paths::{LinkPolicy, expand_home};
 use octopii_ssh::internal::{Delegation, Session, StopSignal, read_value, write_value};
 use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::sync::oneshot;
@@ -48,7 +48,7 @@ async fn answer(
     delegation: &Delegation,
     mut job: DuplexStream,
 ) -> io::Result<()> {
-    let order = match answer_questions(&mut job).await {
+    let order = match answer_questions(&mut job, delegation.hosts().links).await {
         // The command has found a reason to send nothing.
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
         order => order?,
@@ -70,11 +70,12 @@ async fn answer(
 }
 
 /// Tells the command what it needs for its plan, and returns that.
-async fn answer_questions(job: &mut DuplexStream) -> io::Result<SendRequest> {
+async fn answer_questions(job: &mut DuplexStream, links: LinkPolicy) -> io::Result<SendRequest> {
     loop {
         match read_value(job).await? {
             SourceHostInstruction::Find(paths) => {
-                let found: Vec<_> = paths.iter().map(|path| sources::find(path.as_ref())).collect();
+                let found: Vec<_> =
+                    paths.iter().map(|path| sources::find(path.as_ref(), links)).collect();
                 write_value(job, &found).await?;
             }
             SourceHostInstruction::List(dir) => {

@@ -10,6 +10,7 @@ use octopii_send::internal::{
     Destinations, ReleaseOptions, SendItem, SendItemKind, SendJob, SendMode, SendPlan,
     SourceHostResumption, check_entries,
 };
+use octopii_ssh::internal::paths::LinkPolicy;
 use octopii_ssh::internal::{
     HostPath, LaunchMethod, LoginTimeout, ReceivePermissions, SILENCE, Session, SessionPlan,
     StopSignal, Task,
@@ -187,6 +188,8 @@ fn session_plan(command: &Command, places: &Places) -> SessionPlan {
         task,
         file: None,
         more: Vec::new(),
+        links: LinkPolicy::Insecure,
+        suspects: Vec::new(),
         job: Vec::new(),
         launch: LaunchMethod::Program("octopii".to_owned()),
         program: "simulated".into(),

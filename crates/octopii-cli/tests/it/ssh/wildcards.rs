@@ -1,0 +1,63 @@
+//! A wildcard on another machine has the matches of a shell, or the command fails.
+
+use super::*;
+use crate::free_addresses;
+
+/// Has the logs of two applications. One of them is behind a link.
+fn with_linked_directory() -> Scene {
+    let scene = Scene::new(&["web1", "web2"]);
+    scene.put("hosts/web1/apps/shop/shop.log", "shop");
+    scene.put("hosts/web1/disk/blog/blog.log", "blog");
+    for (link, target) in
+        [("blog", "../disk/blog"), ("gone", "nowhere"), ("a.log", "shop/shop.log")]
+    {
+        symlink(target, scene.path("hosts/web1/apps").join(link)).unwrap();
+    }
+    scene
+}
+
+#[test]
+fn a_wildcard_over_ssh_follows_a_link_to_a_directory() {
+    let scene = with_linked_directory();
+    succeeded(&scene.line("get web1:apps/*/*.log in/"));
+    assert_eq!(scene.names("in"), "blog.log shop.log");
+    succeeded(&scene.line("get web1:apps/*/ dirs/"));
+    assert_eq!([scene.names("dirs"), scene.text("dirs/blog/blog.log")], ["blog shop", "blog"]);
+    succeeded(&scene.line("send --from web1 apps/*/*.log web2:in/"));
+    assert_eq!(scene.names("hosts/web2/in"), "blog.log shop.log");
+
+    let listed = succeeded(&scene.line("ls web1:apps/*/*.log"));
+    let names = listed.lines().map(|line| line.rsplit(' ').next().unwrap());
+    assert_eq!(Vec::from_iter(names), ["blog/blog.log", "shop/shop.log"]);
+}
+
+#[test]
+fn a_wildcard_fails_at_a_link_in_a_share() {
+    let scene = with_linked_directory();
+    let address = free_addresses(1)[0].to_string();
+    let _share = scene.home.start(&["share", "hosts/web1/apps", "--bind", &address]);
+    for line in [format!("get -q {address}:apps/*/*.log in/"), format!("ls {address}:apps/*/*")] {
+        let output = scene.line(&line);
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(stderr(&output).contains("the symlink \"apps/blog\""), "{output:?}");
+    }
+    assert_eq!(scene.names("in"), "shop.log");
+    assert_eq!(scene.line(&format!("get {address}:apps/blog/blog.log in/")).status.code(), Some(1));
+}
+
+#[test]
+fn a_source_host_fails_at_a_directory_that_it_cannot_search() {
+    let scene = Scene::new(&["web1", "web2"]);
+    scene.drop_privileges();
+    for dir in ["open", "private"] {
+        scene.put(format!("hosts/web1/log/{dir}/app/{dir}.log"), "");
+    }
+    scene.set_mode("hosts/web1/log/private", 0o000);
+    let outputs = ["log/*/app/*.log", "log/*/app"]
+        .map(|pattern| scene.line(&format!("send --from web1 {pattern} web2:")));
+    scene.set_mode("hosts/web1/log/private", 0o700);
+    for output in outputs {
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(stderr(&output).contains("log/private"), "{output:?}");
+    }
+}
