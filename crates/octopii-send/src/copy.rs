@@ -5,6 +5,7 @@ mod bundle;
 mod ledger;
 mod locks;
 mod outcome_queue;
+mod versions;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use futures_util::{FutureExt, StreamExt};
 use octopii::TransferError;
 use octopii::internal::{WORTH_A_CHAIN, WORTH_A_CHUNK};
 use octopii::network::ConnectError;
+use octopii::transfer::display_path;
 use octopii_ssh::internal::{STOPPED_AT_START, StopSignal};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -88,7 +90,11 @@ pub(crate) async fn run(
         recorded: Notify::new(),
     };
 
-    if stop.guard_transfer(job.node, "", pin!(scheduler.run(groups))).await.is_err() {
+    let working = async {
+        scheduler.run(groups).await;
+        scheduler.check_versions().await;
+    };
+    if stop.guard_transfer(job.node, "", pin!(working)).await.is_err() {
         return scheduler.conclude_stopped();
     }
 
@@ -125,6 +131,34 @@ impl SendScheduler<'_> {
         self.give_up_unfinished();
         // Dropping a transfer first would cancel it, and the peer would remove its partial file.
         self.job.node.shutdown().boxed_local().await;
+    }
+
+    /// Lets each file fail that was rewritten between its transfers. Every peer has reported
+    /// success, but they have different content.
+    async fn check_versions(&self) {
+        let SendJob { node, plan, .. } = self.job;
+        let changed = self.ledger.borrow().changed_files();
+        for (at, versions) in changed {
+            let item = &plan.items[at];
+            let vfs = node.transfer_service().vfs();
+            let path = item.path.clone();
+            let comparing = move || versions.are_prefixes_of(&*vfs, &path);
+            // An error means that the file has shrunk or is gone, so nothing shows mere growth.
+            if matches!(node.executor().blocking(comparing).await, Ok(true)) {
+                continue;
+            }
+
+            let message = format!(
+                "{} has changed between its transfers, so the peers have different versions: send \
+                 it again",
+                display_path(&item.path)
+            );
+            if item.options.allow_changing() {
+                self.job.emit(Event::Warning(&message));
+            } else {
+                self.ledger.borrow_mut().fail(at, Error::failed(message));
+            }
+        }
     }
 
     async fn serve(&self, at: usize) {

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use octopii::transfer::display_path;
-
 use super::outcome_queue::OutputPosition;
+use super::versions::SentVersions;
 use crate::error::{Error, ErrorKind};
 use crate::event::Event;
 use crate::job::SendJob;
@@ -23,6 +22,7 @@ pub(super) struct OutcomeLedger<'a> {
     resumption: SourceHostResumption<'a>,
     accounts: Vec<DestinationAccount>,
     tallies: Vec<ItemTally>,
+    versions: Vec<SentVersions>,
     /// The results of the first items.
     results: Vec<ItemResult>,
     /// Number of items from the first on that have their quorum.
@@ -63,6 +63,7 @@ impl<'a> OutcomeLedger<'a> {
             job,
             accounts: labels.into_iter().map(account).collect(),
             tallies: job.plan.items.iter().map(|_| ItemTally::default()).collect(),
+            versions: vec![SentVersions::default(); job.plan.items.len()],
             results: Vec::new(),
             with_quorum: resumption.finished.len(),
             resumption,
@@ -103,14 +104,10 @@ impl<'a> OutcomeLedger<'a> {
             account.unreachable_in_a_row = 0;
         }
 
-        let tally = &mut self.tallies[item];
-        if tally.digest.zip(own.digest).is_some_and(|(other, own)| other != own) {
-            let path = display_path(&self.job.plan.items[item].path);
-            self.job.emit(Event::Warning(&format!(
-                "{path} has changed between its transfers, so the peers have different versions: \
-                 send it again"
-            )));
+        if let PeerAnswer::File(Ok(receipt)) = answer {
+            self.versions[item].add(receipt);
         }
+        let tally = &mut self.tallies[item];
         tally.add(&account.result.label, answer);
         let is_first_arrival = tally.good() == 1 && own.good() == 1;
         if is_first_arrival && item >= self.resumption.finished.len() && !self.is_complete(item) {
@@ -120,6 +117,19 @@ impl<'a> OutcomeLedger<'a> {
             && self.missing_for_quorum(self.with_quorum) == Some(0)
         {
             self.with_quorum += 1;
+        }
+    }
+
+    /// Returns the files of which the peers have got different versions, with their positions.
+    pub(super) fn changed_files(&self) -> Vec<(usize, SentVersions)> {
+        let versions = self.versions.iter().enumerate();
+        versions.filter(|(_, it)| it.differ()).map(|(item, it)| (item, it.clone())).collect()
+    }
+
+    /// Lets a concluded item fail, unless it has failed already.
+    pub(super) fn fail(&mut self, item: usize, failure: Error) {
+        if let Some(result) = self.results.get_mut(item) {
+            result.failure.get_or_insert(failure);
         }
     }
 

@@ -24,7 +24,7 @@ pub(crate) struct ItemTally {
     refused: usize,
     first_failure: Option<Error>,
     entries: EntryFailures,
-    pub(crate) digest: Option<Digest>,
+    digest: Option<Digest>,
     directory_transfer: Option<TransferId>,
 }
 

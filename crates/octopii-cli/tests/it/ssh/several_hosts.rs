@@ -138,3 +138,24 @@ fn connect_timeout_of_the_user_wins() {
         assert_eq!(scene.text("words").contains("-oConnectTimeout=7 "), is_replaced);
     }
 }
+
+/// Sends `file` to two hosts. The second login waits for the first copy, and runs `change`.
+fn send_while_changing(change: &str, options: &[&str]) -> Output {
+    let scene = Scene::new(&["web1", "web2"]);
+    scene.put("file", "first\n");
+    let wait = "until [ -e ../web1/file ]; do sleep 0.05; done";
+    scene.put("hosts/web2/profile", format!("{wait}; (cd \"$base\"; {change})"));
+    let output = scene.run(&[&["send", "-q", "file", "web1:", "web2:"], options].concat());
+    assert_ne!(scene.text("hosts/web1/file"), scene.text("hosts/web2/file"));
+    output
+}
+
+#[test]
+fn hosts_with_different_versions_are_a_failure_unless_the_file_has_only_grown() {
+    for change in ["echo other >file", "echo the second >file", "printf fir >file"] {
+        failed(&send_while_changing(change, &[]), 1, "different versions");
+    }
+    succeeded(&send_while_changing("echo more >>file", &[]));
+    succeeded(&send_while_changing("echo more >>file", &["--quorum", "2"]));
+    succeeded(&send_while_changing("echo other >file", &["--allow-changing"]));
+}
