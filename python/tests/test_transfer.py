@@ -17,6 +17,8 @@ import octopii
 # The command could take this name for an option or an address.
 ODD = "-v:1"
 
+CONFIRM = """echo '{"event": "succeeded"}'"""
+
 
 @pytest.fixture(autouse=True)
 def files(tmp_path, monkeypatch):
@@ -51,12 +53,14 @@ def test_send_reports_each_file_and_peer(cluster):
         assert (cluster.directory / f"node{id}/inbox/site/b").read_bytes() == b"12345"
 
 
-def test_local_tilde_warns(share, caplog):
+def test_local_tilde_is_refused(share):
+    with pytest.raises(ValueError, match="expanduser"):
+        octopii.get(f"{share}:site/b", "~/")
+    with pytest.raises(ValueError, match="expanduser"):
+        octopii.send("~/site", share)
+    assert not Path("~").exists()
     octopii.get(f"{share}:site/a", "./~/")
-    assert not caplog.messages
-    octopii.get(f"{share}:site/b", "~/")
-    assert "expanduser" in caplog.text
-    assert sorted(os.listdir("~")) == ["a", "b"]
+    assert os.listdir("~") == ["a"]
 
 
 def test_send_from_a_host_takes_its_paths():
@@ -96,9 +100,8 @@ def test_name_that_is_not_utf8_stays_usable(share):
 def test_upload_of_the_command_to_a_host_is_no_progress():
     upload = {"event": "upload", "host": "web1", "bytes": 9, "sha256": "00"}
     sent = {"peer": "web1", "path": "site/a", "bytes": 5, "sha256": "11"}
-    command, seen = Path("command").absolute(), []
-    command.write_text(f"#!/bin/sh\necho '{json.dumps(upload)}'\necho '{json.dumps(sent)}'\n")
-    command.chmod(0o700)
+    command = script(f"echo '{json.dumps(upload)}'; echo '{json.dumps(sent)}'; {CONFIRM}")
+    seen = []
     octopii.send("site/a", "web1:/srv", progress=seen.append, binary=command)
     assert seen == [octopii.Progress("web1", "site/a", 1, 5)]
 
@@ -164,11 +167,30 @@ def test_byte_progress_arrives_during_one_file(share, get):
     assert [step.bytes for step in files] == [size] == [receipt.bytes]
 
 
-def test_only_byte_progress_needs_a_new_command():
-    older = script('case "$*" in *--progress-events*) exit 2;; esac')
-    assert octopii.send("site", "web1:", binary=older, progress=print, timeout=60) == []
-    with pytest.raises(octopii.TransferError):
-        octopii.send("site", "web1:", binary=older, byte_progress=print)
+@pytest.fixture
+def without_exit_codes():
+    before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    yield
+    signal.signal(signal.SIGCHLD, before)
+
+
+@both_sends
+def test_send_fails_without_an_exit_code(share, without_exit_codes, send):
+    with pytest.raises(octopii.TransferError, match="accepts no files"):
+        send("site/a", share)
+    with pytest.raises(octopii.TransferError, match="--wrong") as caught:
+        send("site/a", share, options=["--wrong"])
+    assert caught.value.code == "invalid_argument"
+    with pytest.raises(octopii.TransferError) as caught:
+        send("site", "web1:", binary=script("kill -9 $$"))
+    assert caught.value.code == "outcome_unknown"
+
+
+@both_gets
+def test_get_needs_no_exit_code(share, without_exit_codes, get):
+    assert get(f"{share}:site/a", "copy").bytes == 5
+    with pytest.raises(octopii.TransferError, match="missing"):
+        get(f"{share}:site/missing")
 
 
 @both_sends
@@ -188,7 +210,7 @@ def test_warnings_and_omitted_entries_are_logged(cluster, caplog, send):
 
 
 def test_warning_is_visible_without_a_configured_logger():
-    command = script("echo 'octopii: warning: look out' >&2")
+    command = script(f"echo 'octopii: warning: look out' >&2; {CONFIRM}")
     code = f"import octopii; octopii.send('site', 'web1:', binary='{command}')"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True).stderr == b"look out\n"
 

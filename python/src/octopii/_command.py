@@ -47,7 +47,11 @@ class Command:
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115
         try:
             self._process = subprocess.Popen(
-                words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=self._errors
+                words,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=self._errors,
+                env={**os.environ, "OCTOPII_CONFIRM": "1"},
             )
         except BaseException:
             self._errors.close()
@@ -70,7 +74,10 @@ class Command:
 
     @property
     def status(self) -> int | None:
-        """The exit code, or `None` while the command runs."""
+        """The exit code, or `None` while the command runs.
+
+        It is also 0 if the program ignores SIGCHLD, or has reaped the command itself.
+        """
         return self._process.poll()
 
     @property

@@ -2,15 +2,12 @@
 
 import os
 
-from ._command import log
 
-
-def warn_of_tilde(path: str | os.PathLike[str]) -> None:
-    """Only a shell expands `~`. Here it names a directory, as it does for `open`."""
+def refuse_tilde(path: str | os.PathLike[str]) -> None:
+    """Only a shell expands `~`. Here it would name a directory, as it does for `open`."""
     text = os.fspath(path)
     if text.partition("/")[0] == "~":
-        log.warning(
-            "the local path %r means a directory named '~', not your home directory: "
-            "use os.path.expanduser, or write './~' if you mean that name",
-            text,
+        raise ValueError(
+            f"the local path {text!r} means a directory named '~', not your home directory: "
+            "use os.path.expanduser, or write './~' if you mean that name"
         )

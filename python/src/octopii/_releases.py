@@ -13,7 +13,7 @@ import httpx
 
 from ._errors import Error
 from ._nodes import Nodes, Repeat
-from ._paths import warn_of_tilde
+from ._paths import refuse_tilde
 from ._values import decode, segment
 
 _PIECE = 8 << 20
@@ -104,7 +104,7 @@ class Releases:
         `OSError`, and a file that stays damaged an `Error` with the code `data_loss`. The client's
         `timeout` applies to each request, so you need not raise it for a large version.
         """
-        warn_of_tilde(destination)
+        refuse_tilde(destination)
         final, release = Path(destination).absolute(), f"releases/{segment(name)}"
         if os.path.lexists(final):
             raise FileExistsError(errno.EEXIST, "the destination already exists", str(final))

@@ -67,13 +67,15 @@ class Results:
         byte_progress: Callable[[ByteProgress], object] | None,
     ) -> None:
         self.receipts: list[Receipt] = []
+        self.is_confirmed = False
+        """Whether the command has printed that everything has succeeded."""
         self._progress = progress
         self._byte_progress = byte_progress
         self._files: Counter[str] = Counter()
         self._sizes: Counter[str] = Counter()
 
     def options(self) -> list[str]:
-        """Returns the options for the callbacks. Older commands lack `--progress-events`."""
+        """Returns the options for the callbacks."""
         verbose = ["--verbose"] if self._progress else []
         events = ["--progress-events"] if self._byte_progress else []
         return [*verbose, *events]
@@ -96,6 +98,7 @@ class Results:
     def record(self, result: dict[str, Any]) -> None:
         """Keeps the receipt in an object, and logs what the copy lacks."""
         _log_entries(result)
+        self.is_confirmed |= result.get("event") == "succeeded"
         is_entry = "would" in result and "dry_run" not in result
         if "event" in result or is_entry:
             return

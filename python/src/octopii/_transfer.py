@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from ._command import Command, NotJson, Pause
 from ._errors import Error
-from ._paths import warn_of_tilde
+from ._paths import refuse_tilde
 from ._results import ByteProgress, Progress, Receipt, Results
 
 StrPath = str | os.PathLike[str]
@@ -52,8 +52,8 @@ def send(
     With `from_host`, such as `deploy@gpu1`, the paths are on that ssh host, which sends them
     directly to the others. They can have wildcards, and begin with `~/`.
 
-    `options` are those of `octopii send`. `binary` is the command; by default `$OCTOPII_BINARY`,
-    or `octopii` on the path.
+    `options` are those of `octopii send`, such as `--force` or `--insecure-links`. `binary` is the
+    command; by default `$OCTOPII_BINARY`, or `octopii` on the path.
     """
     results = Results(progress, byte_progress)
     words = _send_words(binary, [*results.options(), *options], paths, peers, from_host)
@@ -147,7 +147,7 @@ def _local(path: StrPath) -> str:
     """Returns a form that the command cannot take for an address, a ticket or standard output."""
     if not os.fspath(path):
         raise ValueError("a path cannot be empty")
-    warn_of_tilde(path)
+    refuse_tilde(path)
     return os.path.join(".", path)
 
 
@@ -205,7 +205,7 @@ class _Transfer:
                 "check the `receipts` attribute of this exception"
             )
             raise TransferTimeout(message, receipts=receipts)
-        if status != 0:
+        if status != 0 or not self._results.is_confirmed:
             raise _failure(self.command.last_errors, status, receipts)
         return receipts
 
@@ -256,6 +256,12 @@ async def _wait_async(pause: Pause) -> None:
 def _failure(log: str, status: int, receipts: Sequence[Receipt]) -> TransferError:
     try:
         last = json.loads(log.splitlines()[-1])
-        return TransferError(last["error"], _CODES.get(status), receipts)
+        return TransferError(last["error"], _CODES.get(last.get("code", status)), receipts)
     except (ValueError, LookupError, TypeError):
+        if status == 0:
+            message = (
+                "octopii has ended without confirming the transfer: check that it is version 0.2.0 "
+                f"or later, and run the transfer again. {log[-2000:]}"
+            )
+            return TransferError(message.rstrip(), "outcome_unknown", receipts)
         return TransferError(f"octopii has exited with {status}: {log[-2000:]}", None, receipts)
