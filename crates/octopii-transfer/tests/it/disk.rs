@@ -127,7 +127,6 @@ async fn failed_disk_operation_leaves_no_file() {
         (Op::SyncData, 0, ErrorKind::Other),
         (Op::SyncData, 0, ErrorKind::StorageFull),
         (Op::Rename, 0, ErrorKind::PermissionDenied),
-        (Op::SyncDir, 0, ErrorKind::Other),
     ];
     for (op, after, kind) in faults {
         let vfs = RecordingVfs::default();
@@ -152,6 +151,23 @@ async fn failed_disk_operation_leaves_no_file() {
         vfs.fail(op, 0, 0, kind);
         send(&a, &b, 10).await.expect("the next transfer works");
     }
+}
+
+/// Another transfer of the same content can have acknowledged the file since its rename.
+#[simulated]
+async fn file_keeps_its_name_after_a_failed_sync_of_the_directory() {
+    let vfs = RecordingVfs::default();
+    let (a, b, events) = nodes_with(&vfs);
+    vfs.fail(Op::SyncDir, 0, usize::MAX, ErrorKind::Other);
+    let error = send(&a, &b, 10).await.unwrap_err();
+    assert!(matches!(error, TransferError::PeerFailed { .. }), "{error}");
+    events.try_recv().unwrap().failed();
+    assert_eq!(names(&b.inbox()), ["f"]);
+
+    // A second sync would not show that this name is durable, so it is not acknowledged.
+    vfs.fail(Op::SyncDir, 0, 0, ErrorKind::Other);
+    send(&a, &b, 10).await.unwrap();
+    assert_eq!(names(&b.inbox()), ["f", "f (1)"]);
 }
 
 /// After a failed sync, later syncs do not report the lost content. The transfer must fail even if

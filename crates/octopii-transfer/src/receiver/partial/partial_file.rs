@@ -328,6 +328,7 @@ impl PartialFile {
     /// returns another file, removes this one instead.
     ///
     /// With `durable`, syncs content and metadata before the rename, and the directory after it.
+    /// If the directory cannot be synced, the file keeps its name, and is passed to `on_unsynced`.
     pub(crate) fn publish(
         mut self,
         name: &OsStr,
@@ -335,6 +336,7 @@ impl PartialFile {
         latest: &LatestNumbers,
         durable: bool,
         find_equal: &dyn Fn() -> Option<PathBuf>,
+        on_unsynced: &dyn Fn(&FileHandle),
     ) -> Result<PathBuf, TransferError> {
         if durable {
             self.sync(|| self.file.sync_all())
@@ -360,12 +362,8 @@ impl PartialFile {
             self.remove_journal();
         }
         if durable && let Err(e) = self.sync(|| sync_dir_and_name(&*self.vfs, &self.dir)) {
-            // The sender gets an error, so the file must not stay. A file that has replaced another
-            // one stays: otherwise, neither would be left. An error of the removal does not change
-            // the result.
-            if existing != Existing::Replace {
-                let _ = self.vfs.remove_file(&path);
-            }
+            // Another transfer of the same content can have found the file, and acknowledged it.
+            on_unsynced(&self.file);
             return Err(TransferError::store("syncing the directory", &self.dir, e));
         }
         Ok(path)

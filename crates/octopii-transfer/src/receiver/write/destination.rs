@@ -262,8 +262,14 @@ impl OpenDestination {
                     similar.confirm(digest, level, failed_syncs)
                 };
                 let is_durable = level == AckLevel::Durable;
-                let path =
-                    temporary.publish(&name, existing, &latest_numbers, is_durable, &find_equal)?;
+                let path = temporary.publish(
+                    &name,
+                    existing,
+                    &latest_numbers,
+                    is_durable,
+                    &find_equal,
+                    &|file| failed_syncs.insert_file(file),
+                )?;
                 let location = Location::File(path);
                 Ok(FinishedChunk { location, digest, level, size, reservation: None })
             }

@@ -64,6 +64,14 @@ impl FailedSyncs {
     fn insert(&self, file: &FileVersion) {
         self.0.lock().insert((file.device, file.inode));
     }
+
+    /// Records a new file whose name could not be synced.
+    pub(super) fn insert_file(&self, file: &FileHandle) {
+        match file.version() {
+            Ok(version) => self.insert(&version),
+            Err(e) => tracing::warn!("cannot identify a file whose sync has failed: {e}"),
+        }
+    }
 }
 
 /// A file that a sender offers, with the place that the policy has chosen for it.

@@ -34,7 +34,8 @@ fn a_taken_name_is_numbered_and_never_touched() {
                 Existing::KeepBoth,
                 &LatestNumbers::default(),
                 true,
-                &|| None
+                &|| None,
+                &|_| {}
             )
             .unwrap(),
             dir.path().join(expected)
@@ -43,8 +44,15 @@ fn a_taken_name_is_numbered_and_never_touched() {
     assert_eq!(octopii_vfs::read_file(&*vfs, &dir.path().join("a.txt"), 9).unwrap(), [0]);
     let tmp = PartialFile::create(&vfs, dir.path()).unwrap();
     tmp.file().write_all_at(b"new", 0).unwrap();
-    tmp.publish("a.txt".as_ref(), Existing::Replace, &LatestNumbers::default(), true, &|| None)
-        .unwrap();
+    tmp.publish(
+        "a.txt".as_ref(),
+        Existing::Replace,
+        &LatestNumbers::default(),
+        true,
+        &|| None,
+        &|_| {},
+    )
+    .unwrap();
     assert_eq!(octopii_vfs::read_file(&*vfs, &dir.path().join("a.txt"), 9).unwrap(), b"new");
     assert_eq!(names(dir.path()), ["a (1).txt", "a (2).txt", "a.txt"]);
 }
