@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use octopii::transfer::{Digest, INBOX, InboxPolicy, Refusal};
 use octopii::{Bytes, OctopiiNode, TransferError};
@@ -62,9 +62,8 @@ async fn a_small_share_finds_each_new_file_at_once() {
     assert!(cache.has(cache.store_as("reports/today.txt", "new")).await);
 }
 
-/// The file under another name shows whether a miss has looked at the chunks.
 #[simulated]
-async fn a_large_share_reuses_a_search_and_finds_new_chunks_at_once() {
+async fn a_large_share_finds_new_chunks_and_files_at_once() {
     for (dir, levels) in [("", 0), ("chunks", 0), ("", 1), ("a/chunks", 2), ("deep", 3)] {
         let cache = Cache::start().await;
         for number in 0..1100 {
@@ -80,12 +79,32 @@ async fn a_large_share_reuses_a_search_and_finds_new_chunks_at_once() {
             );
         }
         let other = cache.store_as(Path::new(dir).join("notes.txt"), "other");
-        let holders = [cache.holder.local_addr()];
-        let miss = cache.reader.fetch_digest_into(other, holders, tokio::io::sink()).await;
-        assert!(miss.unwrap_err().to_string().contains("try again in a minute"), "{dir} {levels}");
-        sleep(Duration::from_secs(60)).await;
         assert!(cache.has(other).await, "{dir:?} {levels}");
     }
+}
+
+/// A chunk with other content shows whether a miss has looked at the chunks.
+#[simulated]
+async fn a_large_share_reuses_a_search_only_for_chunks_and_unchanged_directories() {
+    let cache = Cache::start().await;
+    for number in 0..1100 {
+        cache.store("chunks", 0, &number.to_string());
+    }
+    cache.store_as("results/old/report", "old");
+    for dir in ["", "chunks", "results", "results/old"] {
+        fs::File::open(cache.share.join(dir)).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    }
+    assert!(!cache.has(Digest::of(b"missing")).await);
+
+    let chunk = Path::new("chunks").join(Digest::of(b"7").to_string());
+    let overwritten = cache.store_as(chunk, "overwritten");
+    assert!(!cache.has(overwritten).await);
+    for path in ["results/old/report", "results/old/new", "results/new/below/file", "chunks/new"] {
+        assert!(cache.has(cache.store_as(path, path)).await, "{path}");
+        assert!(!cache.has(Digest::of(b"missing")).await);
+    }
+    sleep(Duration::from_secs(60)).await;
+    assert!(cache.has(overwritten).await);
 }
 
 #[simulated]

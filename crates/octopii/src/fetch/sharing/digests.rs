@@ -1,7 +1,8 @@
 //! Search for shared files by their SHA-256.
 //!
 //! A fetch by digest stores a file under that digest, so most chunks can be found by their name.
-//! Only for other files does a search look at everything, and in a large share only now and then.
+//! Only for other files does a search look at everything. In a large share, it does so only now and
+//! then. In between, it skips the known chunks, and lists only the directories that have changed.
 //!
 //! A search goes breadth first. If a file turns out to be damaged when it is sent, the node logs a
 //! warning and stops offering it.
@@ -10,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use octopii_transfer::{Digest, SharedDir};
 use octopii_vfs::{Attributes, EntryKind, Timestamp, Vfs};
@@ -24,10 +26,8 @@ use super::shares::{OpenedShare, Share};
 const MAX_SEARCHED: usize = 100_000;
 /// Maximum number of known digests. Each takes about 250 bytes and the length of its path.
 const MAX_KNOWN: usize = 2 * MAX_SEARCHED;
-/// Number of entries that a search considers after a recent one, to find new directories.
-const MAX_REVISITED: usize = 100;
-/// A directory with this number of entries is listed only by a search of the whole share.
-const CROWDED: usize = 128;
+/// Two changes of a directory within this time can give it the same time, as on FAT.
+const COARSEST_TIME: Duration = Duration::from_secs(2);
 /// A directory with this number of names like `ab` or `abc` spreads its chunks over those subdirectories.
 const FAN_OUT: usize = 64;
 
@@ -106,7 +106,7 @@ struct DigestSearch<'a> {
 pub(super) enum SearchEffort {
     /// Only files that are named like the digest, or have had it before.
     Glance,
-    /// All files, unless a search shortly before this time has seen them.
+    /// All files, except the chunks that a search shortly before this time has seen.
     Everything(Instant),
 }
 
@@ -154,22 +154,27 @@ impl ShareDigestCache {
         root: &SearchRoot,
         now: Instant,
     ) -> Option<PathBuf> {
-        if let Some(layout) = self.recent.reuse(&root.path, now) {
-            return search.revisit(root, &layout);
+        if let Some(earlier) = self.recent.reuse(&root.path, now) {
+            match search.revisit(root, &earlier) {
+                WalkEnd::Found(path) => return Some(path),
+                // Otherwise, each miss would list the changed directories again.
+                WalkEnd::Missing(news) if !news.dirs.is_empty() && earlier.paths() < MAX_KNOWN => {
+                    let mut layout = ShareLayout::clone(&earlier);
+                    layout.extend(news);
+                    self.recent.update(&root.path, &earlier, layout);
+                }
+                WalkEnd::Missing(_) | WalkEnd::Cancelled => {}
+            }
+            return None;
         }
 
-        let (found, layout) = match search.walk(root, MAX_SEARCHED, &BTreeSet::new()) {
+        let (found, layout) = match search.walk(root, vec![PathBuf::new()], None) {
             WalkEnd::Found(path) => (Some(path), None),
             WalkEnd::Missing(layout) => (None, Some(layout)),
             WalkEnd::Cancelled => (None, None),
         };
         self.recent.end(&root.path, now, layout);
         found
-    }
-
-    /// Returns whether a miss at this time has relied on an earlier search.
-    pub(super) fn has_reused_search(&self, shares: &[Share], now: Instant) -> bool {
-        shares.iter().any(|share| self.recent.precedes(&share.path, now))
     }
 
     /// Lets a file be hashed before it is offered again.
@@ -211,56 +216,77 @@ impl DigestSearch<'_> {
         self.is_wanted(&parent, &name).then(|| parent.file(name))
     }
 
-    /// Tries the names in the directories of a recent search, and then looks at a few entries.
-    fn revisit(&self, root: &SearchRoot, layout: &ShareLayout) -> Option<PathBuf> {
+    /// Tries the names in the directories of a recent search, and then looks at everything that
+    /// can have changed since.
+    fn revisit(&self, root: &SearchRoot, layout: &ShareLayout) -> WalkEnd {
         let hex = self.wanted.to_string();
         let mut spread = layout.fan_outs.iter().filter_map(|fan_out| fan_out.path_of(&hex));
         if let Some(chunk) = spread.find(|path| self.is_wanted(root, path)) {
-            return Some(chunk);
+            return WalkEnd::Found(chunk);
         }
         let mut dirs = layout.chunk_dirs.iter().take_while(|_| (self.is_needed)());
         if let Some(chunk) = dirs.find_map(|dir| self.named(root, dir)) {
-            return Some(chunk);
+            return WalkEnd::Found(chunk);
         }
-        match self.walk(root, MAX_REVISITED, &layout.crowded_dirs) {
-            WalkEnd::Found(path) => Some(path),
-            WalkEnd::Missing(_) | WalkEnd::Cancelled => None,
+        let mut files = layout.ordinary_files.iter().take_while(|_| (self.is_needed)());
+        if let Some(file) = files.find(|path| self.is_wanted(root, path)) {
+            return WalkEnd::Found(file.clone());
         }
+
+        let mut changed = Vec::new();
+        for (dir, before) in layout.dirs.iter().take_while(|_| (self.is_needed)()) {
+            if before.is_none() || root.dir.attributes(dir).ok() != *before {
+                changed.push(dir.clone());
+            }
+        }
+        self.walk(root, changed, Some(layout))
     }
 
-    /// Looks at up to `limit` entries, level by level, but not into the `skipped` directories. It
-    /// tries the names in each directory as soon as it meets that, so a directory of chunks is not
-    /// listed for a chunk that it has.
-    fn walk(&self, root: &SearchRoot, limit: usize, skipped: &BTreeSet<PathBuf>) -> WalkEnd {
+    /// Looks at the entries below the directories in `start`, level by level. It tries the names in
+    /// each directory as soon as it meets that, so a directory of chunks is not listed for a chunk
+    /// that it has.
+    ///
+    /// After an `earlier` search, it skips the directories and the chunks that this has met.
+    fn walk(
+        &self,
+        root: &SearchRoot,
+        start: Vec<PathBuf>,
+        earlier: Option<&ShareLayout>,
+    ) -> WalkEnd {
         let mut layout = ShareLayout::default();
         // Each with the fan-out that leads to it.
-        let mut directories = VecDeque::from([(PathBuf::new(), None)]);
+        let mut directories = VecDeque::from_iter(start.into_iter().map(|dir| (dir, None)));
         while let Some((at, fan_out)) = directories.pop_front() {
-            if skipped.contains(&at) {
-                continue;
-            }
+            layout.dirs.insert(at.clone(), root.dir.attributes(&at).ok().filter(has_settled));
             // Unreadable entries cannot be sent either.
             let names = root.dir.names(&at).unwrap_or_default();
             let fan_out = fan_out.or_else(|| fan_out_of(&at, &names));
-            if names.len() >= CROWDED {
-                layout.crowded_dirs.insert(at.clone());
-            }
 
             for name in names {
                 if !(self.is_needed)() {
                     return WalkEnd::Cancelled;
                 }
-                if layout.entries == limit {
+                if layout.entries == MAX_SEARCHED {
                     return WalkEnd::Missing(layout);
                 }
                 layout.entries += 1;
 
                 let path = at.join(&name);
+                if earlier.is_some() && self.known.lock().is_chunk(&root.path.join(&path)) {
+                    continue;
+                }
                 let Ok(found) = root.dir.attributes(&path) else { continue };
-                if self.digest(root, &path, &found) == Some(self.wanted) {
+                let digest = self.digest(root, &path, &found);
+                if digest == Some(self.wanted) {
                     return WalkEnd::Found(path);
                 }
-                if found.kind != EntryKind::Directory {
+                let is_chunk = digest.is_some() && digest == digest_in_name(&path);
+                if found.kind == EntryKind::File && !is_chunk {
+                    layout.ordinary_files.insert(path);
+                    continue;
+                }
+                let was_listed = earlier.is_some_and(|earlier| earlier.dirs.contains_key(&path));
+                if found.kind != EntryKind::Directory || was_listed {
                     continue;
                 }
                 if let Some(chunk) = self.named(root, &path) {
@@ -300,7 +326,7 @@ impl DigestSearch<'_> {
             return Some(digest);
         }
 
-        let named_after = path.file_name().and_then(|name| name.to_str()?.parse::<Digest>().ok());
+        let named_after = digest_in_name(path);
         // Only a file that can become a suspect needs the time of its inode.
         let mut condition = FileCondition::Sound;
         if known.is_some() || named_after.is_some() {
@@ -319,6 +345,16 @@ impl DigestSearch<'_> {
         self.known.lock().insert(full.into(), version(found), digest, condition);
         Some(digest)
     }
+}
+
+fn digest_in_name(path: &Path) -> Option<Digest> {
+    path.file_name()?.to_str()?.parse().ok()
+}
+
+/// Returns whether the next change of a directory will give it another time.
+fn has_settled(dir: &Attributes) -> bool {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    dir.modified < Timestamp::from_nanos(now.saturating_sub(COARSEST_TIME).as_nanos() as i128)
 }
 
 /// Returns a fan-out without levels, if many of the `names` in `dir` look like parts of digests.
@@ -340,6 +376,12 @@ impl DigestIndex {
         let from_first = self.by_digest.range((digest, Path::new("").into())..);
         let equal = from_first.take_while(|(other, _)| *other == digest);
         equal.map(|(_, path)| Arc::clone(path)).collect()
+    }
+
+    /// Returns whether a file had the digest in its name when it was last hashed.
+    fn is_chunk(&self, path: &Path) -> bool {
+        let named = digest_in_name(path);
+        named.is_some() && self.files.get(path).map(|file| file.digest) == named
     }
 
     /// Returns what is known of a file, unless it has changed.

@@ -1,12 +1,13 @@
-//! What the latest search of each large share has learned about its directories.
+//! What the latest search of each large share has learned about it.
 //!
-//! Without this, each request for a missing chunk would look at every file again.
+//! Without this, each request for a missing chunk would look at every chunk again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_vfs::Attributes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -19,15 +20,34 @@ const REPEAT_AGE: Duration = Duration::from_secs(45);
 /// A share with at most this number of entries is searched each time.
 const SMALL_SHARE: usize = 1000;
 
-/// The directories of a share, as a search has met them.
-#[derive(Debug, Default)]
+/// The entries of a share, as a search has met them.
+#[derive(Debug, Clone, Default)]
 pub(super) struct ShareLayout {
     /// The directories that can have chunks under their digests, apart from those of fan-outs.
     pub(super) chunk_dirs: Vec<PathBuf>,
     pub(super) fan_outs: BTreeSet<FanOut>,
-    /// The directories that are too expensive to list for each request.
-    pub(super) crowded_dirs: BTreeSet<PathBuf>,
+    /// Each directory with its attributes before it was listed. `None` if it was so new that a
+    /// further change could leave them equal.
+    pub(super) dirs: BTreeMap<PathBuf, Option<Attributes>>,
+    /// The files that are not named after their digest. A program can rewrite them in place, which
+    /// does not change their directory.
+    pub(super) ordinary_files: BTreeSet<PathBuf>,
     pub(super) entries: usize,
+}
+
+impl ShareLayout {
+    /// Adds what a later search has found in the directories that have changed.
+    pub(super) fn extend(&mut self, later: Self) {
+        self.chunk_dirs.extend(later.chunk_dirs);
+        self.fan_outs.extend(later.fan_outs);
+        self.dirs.extend(later.dirs);
+        self.ordinary_files.extend(later.ordinary_files);
+    }
+
+    /// Returns the number of paths that take memory.
+    pub(super) fn paths(&self) -> usize {
+        self.chunk_dirs.len() + self.dirs.len() + self.ordinary_files.len()
+    }
 }
 
 /// A directory that spreads its chunks by the first digits of their digests, as in `ab/cd/abcd…`.
@@ -77,9 +97,13 @@ impl RecentSearches {
         None
     }
 
-    /// Returns whether the latest search of a share began before `now`, and so can be reused.
-    pub(super) fn precedes(&self, share: &Path, now: Instant) -> bool {
-        self.0.lock().get(share).is_some_and(|search| search.begun < now)
+    /// Replaces the layout of a share, unless another search has replaced the `earlier` one.
+    pub(super) fn update(&self, share: &Path, earlier: &Arc<ShareLayout>, layout: ShareLayout) {
+        if let Some(search) = self.0.lock().get_mut(share)
+            && Arc::ptr_eq(&search.layout, earlier)
+        {
+            search.layout = Arc::new(layout);
+        }
     }
 
     /// Records the end of a search of the whole share. It has no layout if it has ended early.

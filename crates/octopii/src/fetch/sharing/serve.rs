@@ -382,10 +382,7 @@ impl ShareServer {
             return Ok(found);
         }
 
-        let mut message = format!("there is no shared file with the SHA-256 {digest}");
-        if self.digests.has_reused_search(&shares, now) {
-            message += ". If it is new, try again in a minute";
-        }
+        let message = format!("there is no shared file with the SHA-256 {digest}");
         Err(Status::new(Code::NotFound, message))
     }
 
