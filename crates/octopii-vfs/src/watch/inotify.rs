@@ -35,7 +35,8 @@ pub(super) struct InotifyWatcher {
 struct WatchedDirs {
     root: PathBuf,
     ids: BTreeMap<PathBuf, i32>,
-    paths: BTreeMap<i32, PathBuf>,
+    /// A directory has several paths if a bind mount shows it again.
+    paths: BTreeMap<i32, Vec<PathBuf>>,
     links: HardLinkIndex,
     /// Directories without a watch, because their mode or that of a directory above them forbids
     /// it.
@@ -107,16 +108,29 @@ impl WatchedDirs {
             return Ok(false);
         }
         // Events of a removed watch can follow. The directory above has reported the change.
-        let Some(dir) = self.paths.get(&id) else { return Ok(true) };
-        if flags.contains(ReadFlags::IGNORED) {
-            let dir = dir.clone();
-            self.forget(id, &dir);
-            return Ok(true);
+        for dir in self.paths.get(&id).cloned().unwrap_or_default() {
+            if flags.contains(ReadFlags::IGNORED) {
+                self.forget(inotify, &dir);
+            } else {
+                self.apply_in(inotify, &dir, flags, name, changed)?;
+            }
         }
-        let path = name.map_or_else(|| dir.clone(), |name| dir.join(name));
+        Ok(true)
+    }
+
+    /// Processes an event for one path of its directory.
+    fn apply_in(
+        &mut self,
+        inotify: &OwnedFd,
+        dir: &Path,
+        flags: ReadFlags,
+        name: Option<&OsStr>,
+        changed: &mut ChangedDirs,
+    ) -> io::Result<()> {
+        let path = name.map_or_else(|| dir.to_owned(), |name| dir.join(name));
         let is_directory = name.is_none() || flags.contains(ReadFlags::ISDIR);
         if name.is_some() && (self.ignored)(&path, is_directory) {
-            return Ok(true);
+            return Ok(());
         }
         changed.add(dir);
         if !is_directory {
@@ -125,7 +139,7 @@ impl WatchedDirs {
                 changed.add_replaced(&path);
             }
             self.links.noted.insert(path);
-            return Ok(true);
+            return Ok(());
         }
         if flags.intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM) {
             self.remove(inotify, &path);
@@ -147,7 +161,7 @@ impl WatchedDirs {
             self.add(inotify, path.clone())?;
             self.links.noted.insert(path);
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Watches a directory and everything below it. Watches each directory before it reads the
@@ -162,7 +176,9 @@ impl WatchedDirs {
             // Reports changes through mapped memory.
             | WatchFlags::CLOSE_WRITE
             | WatchFlags::ONLYDIR
-            | WatchFlags::EXCL_UNLINK;
+            | WatchFlags::EXCL_UNLINK
+            // A second path of the root must not take its further events away.
+            | WatchFlags::MASK_ADD;
         let mut todo = vec![path];
         while let Some(path) = todo.pop() {
             let is_root = path.as_os_str().is_empty();
@@ -190,10 +206,11 @@ impl WatchedDirs {
                     continue;
                 }
             };
-            if let Some(earlier) = self.paths.insert(id, path.clone()) {
-                self.ids.remove(&earlier);
+            if self.ids.get(&path) != Some(&id) {
+                self.forget(inotify, &path);
+                self.paths.entry(id).or_default().push(path.clone());
+                self.ids.insert(path.clone(), id);
             }
-            self.ids.insert(path.clone(), id);
             let entries = match fs::read_dir(&at) {
                 Ok(entries) => entries,
                 // Removed or replaced since, or unreadable, as above.
@@ -251,18 +268,21 @@ impl WatchedDirs {
     fn remove(&mut self, inotify: &OwnedFd, path: &Path) {
         self.take_forbidden(path);
         let below = self.ids.range(path.to_owned()..).take_while(|(dir, _)| dir.starts_with(path));
-        let below: Vec<_> = below.map(|(dir, id)| (dir.clone(), *id)).collect();
-        for (dir, id) in below {
-            // Fails if the directory no longer exists, and its watch with it.
-            let _ = inotify::remove_watch(inotify, id);
-            self.forget(id, &dir);
+        let below: Vec<_> = below.map(|(dir, _)| dir.clone()).collect();
+        for dir in below {
+            self.forget(inotify, &dir);
         }
     }
 
-    fn forget(&mut self, id: i32, path: &Path) {
-        self.paths.remove(&id);
-        if self.ids.get(path) == Some(&id) {
-            self.ids.remove(path);
+    /// Forgets one path of a directory. Its watch ends with the last path.
+    fn forget(&mut self, inotify: &OwnedFd, path: &Path) {
+        let Some(id) = self.ids.remove(path) else { return };
+        let paths = self.paths.entry(id).or_default();
+        paths.retain(|other| other != path);
+        if paths.is_empty() {
+            self.paths.remove(&id);
+            // Fails if the directory no longer exists, and its watch with it.
+            let _ = inotify::remove_watch(inotify, id);
         }
     }
 }
