@@ -86,6 +86,8 @@ def test_get_fetches_files_and_directories(share):
     assert octopii.get(f"{share}:site", "copy", progress=seen.append).bytes == 10
     assert sorted(step.path for step in seen) == ["a", "b"] == sorted(os.listdir("copy"))
     assert Path(octopii.get(f"{share}:site/a", "-").path).read_bytes() == b"12345"
+    Path("-").write_text("old")
+    assert Path(octopii.get(f"{share}:site/a", "-").path).samefile("-")
     Path("-").write_text("other")
     assert octopii.get(f"{share}:site/a", "-", options=["--existing=skip"]).skipped
     with pytest.raises(octopii.TransferError, match="missing"):

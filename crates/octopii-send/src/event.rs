@@ -99,13 +99,11 @@ pub enum Event<'a> {
 /// One transfer of a watch.
 #[derive(Clone, Copy)]
 pub struct WatchReport<'a> {
-    /// The watched directory.
-    pub item: &'a SendItem,
     /// The name of the receiver.
     pub peer: &'a str,
     /// What the transfer has changed.
     pub report: &'a TreeReport,
-    /// Whether no further change waits.
+    /// Whether no entry has failed, and no further change waits.
     pub is_in_sync: bool,
     /// Whether it is the first transfer after an interruption.
     pub is_back: bool,

@@ -141,7 +141,6 @@ async fn report_events(
         match event {
             WatchEvent::Sent { peer, report, in_step } => {
                 job.emit(Event::WatchSent(WatchReport {
-                    item: &job.plan.items[0],
                     peer: &label(&peer),
                     report: &report,
                     is_in_sync: in_step,

@@ -44,6 +44,11 @@ pub enum SourceError {
     /// The directory is not on the required file system ([`device`](crate::TransferPlan::device)).
     #[error("{} is now on another file system: mount the original file system again, or start over", .0.display())]
     OtherFileSystem(PathBuf),
+    /// The directory is empty, so [`delete`](crate::TransferPlan::delete) would remove everything
+    /// from its copy. That needs [`force`](crate::TransferPlan::force).
+    #[error("nothing was removed, because the source is empty: check {}, or add `--force` to delete \
+             everything in the copy", .0.display())]
+    Empty(PathBuf),
     /// The source is a device, a pipe or a socket. These have no length and no end.
     #[error("{} is not a regular file: send its content as a stream, or copy it to a file first", .0.display())]
     NotAFile(PathBuf),
@@ -61,8 +66,9 @@ pub enum SourceError {
 ///
 /// After an error, the receiver of a chunk has no file under the final name. The exceptions are
 /// [`OutcomeUnknown`](Self::OutcomeUnknown), [`Unfinished`](Self::Unfinished),
-/// [`ReplicaBehind`](Self::ReplicaBehind), and the failure of a
-/// [handler](crate::Transfer::receive_with).
+/// [`ReplicaBehind`](Self::ReplicaBehind), the failure of a
+/// [handler](crate::Transfer::receive_with), and a failed sync of the receiver's directory. The
+/// file is then complete, but a power cut can lose it.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {

@@ -11,6 +11,7 @@ pub use crate::directory::sender::view_error::ViewError;
 pub use crate::fanout::WORTH_A_CHAIN;
 pub use crate::fanout::unfinished::DEFAULT_UNFINISHED_MEMORY;
 pub use crate::plan::copy_links::{CopyLinks, is_unsafe_link};
+pub use crate::plan::missing_disks::MissingDisks;
 pub use crate::plan::{BUNDLE, FETCH, RELEASE, SNAPSHOT};
 pub use crate::reconnect::Reconnect;
 pub use crate::released_text::{MIXED, OWN_COPY, RESERVED, is_mixed_warning, is_sender_warning};

@@ -7,6 +7,7 @@
 pub(crate) mod copy_links;
 pub(crate) mod exclude;
 pub(crate) mod existing;
+pub(crate) mod missing_disks;
 pub(crate) mod progress;
 
 use std::fmt;
@@ -23,6 +24,7 @@ use octopii_transport::internal::WorkClass;
 use octopii_vfs::ChangedDirs;
 
 use self::copy_links::CopyLinks;
+use self::missing_disks::MissingDisks;
 use crate::protocol::blocks::compression::{AUTOMATIC, LEVELS};
 use crate::protocol::{MAX_META, MAX_NAME_FIELD, MAX_PURPOSE};
 use crate::{
@@ -93,6 +95,8 @@ macro_rules! options {
         #[derive(Clone)]
         pub struct TransferPlan {
             $(pub(crate) $name: $type,)*
+            pub(crate) existing: Option<Existing>,
+            pub(crate) missing_disks: MissingDisks,
             pub(crate) copy_links: CopyLinks,
             pub(crate) on_progress: Option<ProgressFn>,
             pub(crate) on_entry: Option<OnEntry>,
@@ -112,6 +116,8 @@ macro_rules! options {
             pub fn push() -> Self {
                 Self {
                     $($name: $default,)*
+                    existing: None,
+                    missing_disks: MissingDisks::Listed,
                     copy_links: CopyLinks::Off,
                     file_retries: None,
                     is_part_of_directory: false,
@@ -141,7 +147,7 @@ macro_rules! options {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 // `meta` can be a secret of the application, and `changed` can be very long.
                 let shown = Self { meta: Bytes::new(), changed: None, ..self.clone() };
-                f.debug_struct("TransferPlan")$(.field(stringify!($name), &shown.$name))*.finish_non_exhaustive()
+                f.debug_struct("TransferPlan")$(.field(stringify!($name), &shown.$name))*.field("existing", &shown.existing).finish_non_exhaustive()
             }
         }
     };
@@ -215,14 +221,12 @@ options! {
     ///
     /// A push accepts only `../NAME`, for a directory that this sender could update under that
     /// name. A receiver before version 0.1.2 refuses the option. A fetch accepts any local path.
-    /// Default: none.
+    /// As with rsync, that can also be the directory that contains an older copy of the same name,
+    /// relative to the directory that contains the new copy. Default: none.
     link_dest(&) set_link_dest: Vec<PathBuf> = Vec::new();
 
-    /// Treatment of an existing file or directory with the name of the new one. Only for a fetch:
-    /// the receiver of a push has its own policy. Default: keeps both.
-    existing() set_existing: Existing = Existing::KeepBoth;
     /// Whether [`delete`](Self::delete) removes everything if the source is empty, as is the mount
-    /// point of a missing disk. Only for a fetch. Default: the fetch fails instead.
+    /// point of a missing disk. Default: the transfer fails instead, and removes nothing.
     force() set_force: bool = false;
 
     /// Selects the policy of the receiver. 1 to 64 bytes. Only for a push. Default: [`INBOX`].
@@ -283,6 +287,34 @@ impl TransferPlan {
     /// [`links`](Self::links).
     pub fn fetch() -> Self {
         Self { links: true, ..Self::push() }
+    }
+
+    /// Treatment of an existing file or directory with the name of the new one. Only for a fetch:
+    /// the receiver of a push has its own policy.
+    ///
+    /// Default: keeps both, unless the destination or [`name`](Self::name) gives the path of the
+    /// copy itself. A file is then replaced, and a directory must be new, empty or an earlier copy.
+    pub fn existing(&self) -> Existing {
+        self.existing.unwrap_or_default()
+    }
+
+    /// Sets [`existing`](Self::existing), also for a path that the caller has named.
+    pub fn set_existing(&mut self, value: Existing) -> &mut Self {
+        self.existing = Some(value);
+        self
+    }
+
+    /// Returns [`existing`](Self::existing), if the caller has set it.
+    #[doc(hidden)]
+    pub fn chosen_existing(&self) -> Option<Existing> {
+        self.existing
+    }
+
+    /// Sets how the sender of a directory recognizes a missing disk.
+    #[doc(hidden)]
+    pub fn set_missing_disks(&mut self, missing_disks: MissingDisks) -> &mut Self {
+        self.missing_disks = missing_disks;
+        self
     }
 
     /// Returns the symbolic links inside a directory that are sent as their content. Only for a

@@ -51,7 +51,7 @@ fn code_of_source(error: &SourceError) -> Code {
             Code::InvalidArgument
         }
         SourceError::Replaced(_) => Code::Aborted,
-        SourceError::OtherFileSystem(_) => Code::FailedPrecondition,
+        SourceError::OtherFileSystem(_) | SourceError::Empty(_) => Code::FailedPrecondition,
         SourceError::Unreadable { error, .. } if error.kind() == ErrorKind::PermissionDenied => {
             Code::PermissionDenied
         }

@@ -3,5 +3,6 @@
 
 pub use crate::content::{ContentKind, classify_content};
 pub use crate::copy::copy_content;
+pub use crate::mounts::{Mount, MountHistory, unmounted_in_fstab};
 pub use crate::parents::{check_creatable, create_dir_durable, real_path};
 pub use crate::real::clone_content;

@@ -25,6 +25,7 @@ mod inode;
 #[doc(hidden)]
 pub mod internal;
 mod layer;
+mod mounts;
 mod names;
 mod parents;
 mod real;

@@ -10,6 +10,7 @@
 
 pub(crate) mod caller;
 mod claims;
+mod destination;
 pub(crate) mod error;
 #[cfg(any(test, feature = "fuzzing"))]
 #[cfg_attr(

@@ -72,7 +72,8 @@ def get(
 ) -> Receipt:
     """Fetches a file or directory, such as `web1:4700:logs/today.log`, or `web1:/srv` over ssh.
 
-    `destination` is the new name, or a directory if it ends with a slash. The rest is as in `send`.
+    The copy goes into `destination` if that is a directory or ends with a slash. Otherwise, that is
+    the path of the copy, which a later call replaces or updates. The rest is as in `send`.
     """
     results = Results(progress, byte_progress)
     words = _words(

@@ -57,19 +57,17 @@ pub(crate) struct GetArgs {
     ///   web1:logs/app.log   a path on an ssh host
     ///   'web1:logs/*.log'   all matching paths on that host
     ///   web1:4700:logs/a    a path on a peer, such as a running `octopii share`
-    /// DEST is normally the path of the copy itself. The copy goes inside DEST in three cases: DEST ends with a slash, there are several sources, or you copy a file to an existing directory. To write to standard output, use `-` as DEST
+    /// The copy goes inside DEST if DEST is an existing directory or ends with a slash, or if there are several sources. Otherwise DEST is the path of the copy itself, and the same command updates that copy later. To update any directory `www` itself over ssh, add a slash to the source: `get web1:site/ www`. To write to standard output, use `-` as DEST
     #[arg(required = true, value_name = "PEER:PATH... [DEST]", verbatim_doc_comment)]
     pub(crate) from: Vec<OsString>,
     /// Fetch the file with this SHA-256 checksum from the first listed peer that has the file
     #[arg(long, value_name = "HEX", value_parser = parse::digest, conflicts_with = "watch")]
     pub(crate) sha256: Option<Digest>,
     /// What to do if a file or directory with the same name already exists: `keep-both`, `replace`,
-    /// `skip` or `refuse`. The default is `replace` over ssh, and `keep-both` otherwise. With
-    /// `keep-both`, the new copy gets a name such as `report (1).txt`. However, an earlier copy of
-    /// the same source directory is updated in place. With `replace`, `get web1:site` updates any
-    /// existing ./site, as rsync would. But if DEST itself is an unrelated directory with files in
-    /// it, and its name differs from the source's, it is left alone: `get web1:site www` creates
-    /// `www (1)`. To update `www` itself over ssh, add a slash to the source: `get web1:site/ www`
+    /// `skip` or `refuse`. The default is `replace` over ssh, and for a file whose path you have
+    /// typed. Into a directory, a copy from a peer has the default `keep-both`: it gets a name such
+    /// as `report (1).txt`, but an earlier copy of the same source directory is updated in place.
+    /// With `replace`, `get web1:site` updates any existing ./site, as rsync would
     #[arg(long, value_name = "POLICY", overrides_with = "existing")]
     pub(crate) existing: Option<Existing>,
     /// Store the copy as DEST/NAME

@@ -36,7 +36,7 @@ pub(crate) struct SendArgs {
     ///   web1:dir    a directory on an ssh host
     ///   TICKET      a ticket printed by `octopii recv`, or "-" to read one from standard input
     ///   web1:4700   a peer, such as a running `octopii node` or `octopii recv`
-    /// You can name several hosts or peers. Without a destination, the command prints a ticket: a temporary secret that you pass to `octopii recv` on the other machine. If you send a single file over ssh, the destination can also be a file, as in `send a.txt web1:docs/a.txt`. It is treated as a file if it ends in the source's file name, or if it is an existing file (which is replaced). If a local file name looks like an address, put `./` before it, as in `./photo:1`
+    /// You can name several hosts or peers. Without a destination, the command prints a ticket: a temporary secret that you pass to `octopii recv` on the other machine. If you send a single file over ssh, the destination can also be a file, as in `send a.txt web1:docs/a.txt`. It is treated as a file if it is an existing file (which is replaced), or if it is new and has the source's name, the source's extension, or that name plus a suffix such as `.bak`. A trailing slash always means a directory. If a local file name looks like an address, put `./` before it, as in `./photo:1`
     #[arg(required = true, value_name = "PATH... [DESTINATION]", verbatim_doc_comment)]
     pub(crate) paths_and_peers: Vec<OsString>,
     /// Copy from this ssh host instead of from this machine. The paths refer to files on that host,
@@ -47,9 +47,7 @@ pub(crate) struct SendArgs {
     #[arg(long = "as", value_name = "NAME", value_parser = parse::name, conflicts_with_all = ["stdin", "exec"])]
     pub(crate) name: Option<String>,
     /// Allow --delete even if the source directory is empty, so that everything in the
-    /// destination's copy is deleted. Over ssh, such a transfer is refused unless you pass --force.
-    /// A transfer that does not use ssh deletes the files anyway, with a warning, and --force hides
-    /// that warning
+    /// destination's copy is deleted
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) force: bool,
     /// Send to all members of a cluster. Select the cluster with --node
@@ -142,9 +140,11 @@ pub(crate) struct TransferArgs {
     /// items. Files, symlinks and subdirectories all count
     #[arg(long, value_name = "N", requires = "delete", help_heading = DIRECTORIES)]
     pub(crate) max_delete: Option<u64>,
-    /// Hard-link unchanged files to an older copy in DIR, such as `../yesterday`. DIR is relative
-    /// to the new copy. In a transfer without ssh, both copies must have the same parent directory,
-    /// so write DIR as `../NAME`. You can give this option up to 20 times
+    /// Hard-link unchanged files to the older backup DIR, as in `send data web1:backups/tuesday/
+    /// --link-dest ../monday`. DIR is the destination of that backup, relative to the new
+    /// destination, or the older copy itself, relative to the new copy. If you send without ssh,
+    /// name the copies with --as, and write DIR as `../NAME`. You can give this option up to 20
+    /// times
     #[arg(long, value_name = "DIR", help_heading = DIRECTORIES)]
     pub(crate) link_dest: Vec<PathBuf>,
     #[command(flatten)]

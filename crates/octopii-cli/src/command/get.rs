@@ -307,7 +307,7 @@ async fn fetch(
     let expected = [renamed, destination.file_name().map(Into::into), Some(name.clone().into())];
 
     // In `get --existing replace host:backup/site site`, the destination is the directory to
-    // update. A file of that name goes into it instead.
+    // update, although it is no earlier copy. A file of that name goes into it instead.
     let parent = Path::new(".").join(destination.with_file_name(""));
     let may_update = *restores && options.name().is_none() && is_namesake(destination, &name);
     if may_update && wildcards::is_directory(delivery, &path).await? {
@@ -318,7 +318,7 @@ async fn fetch(
     let place = LocalDestination::new(destination, &name, &options);
     let warn_if_numbered = |copy: &Path| {
         if !is_piped && !expected.contains(&copy.file_name().map(Into::into)) {
-            place.warn_of_number(copy);
+            warn_of_number(copy);
         }
     };
     if plan.is_watch {
@@ -349,10 +349,7 @@ async fn fetch(
     let outcome = wait_for(delivery, fetch.plan(options).dial_once(), &bars, advice).await?;
     let mut fetched = match outcome {
         Err(error) if !is_piped && destination::is_cause_of(&error) => {
-            let is_directory = place.lacks_slash()
-                && digest.is_none()
-                && is_known_directory(delivery, &path).await?;
-            return report_refusal(output, &place, &error, is_directory);
+            return report_refusal(output, &place, &error);
         }
         Err(error @ FetchError::Transfer(TransferError::Unacceptable(_))) => {
             return Err(Failure::at(&name, error));
@@ -417,35 +414,21 @@ fn check_file(plan: &Plan<PullContent>, fetched: &Fetched) -> Result<(), Failure
     Ok(())
 }
 
-/// Returns whether the peer says that `path` is a directory. Only a message depends on it, so only
-/// a signal is an error.
-async fn is_known_directory(delivery: &mut Delivery, path: &str) -> Result<bool, Failure> {
-    match wildcards::is_directory(delivery, path).await {
-        Err(failure) if failure.kind != FailureKind::Stopped => Ok(false),
-        answer => answer,
-    }
-}
-
 /// Returns the failure for an `error` of the destination, or prints that the source was skipped.
 fn report_refusal(
     output: Output,
-    place: &LocalDestination<'_>,
+    place: &LocalDestination,
     error: &FetchError,
-    is_directory: bool,
 ) -> Result<(), Failure> {
     match error {
         FetchError::Transfer(TransferError::Unacceptable(refusal))
             if refusal.code == FailureCode::Skipped =>
         {
-            let object =
-                json!({ "skipped": refusal.message }).with_name("path", place.copy(is_directory));
-            output.result(
-                format_args!("skipped: {}", place.describe(refusal, is_directory)),
-                &object,
-            );
+            let object = json!({ "skipped": refusal.message }).with_name("path", &place.copy);
+            output.result(format_args!("skipped: {}", place.describe(error)), &object);
             Ok(())
         }
-        _ => Err(Failure::failed(place.describe(error, is_directory))),
+        _ => Err(Failure::failed(place.describe(error))),
     }
 }
 
@@ -454,7 +437,7 @@ async fn watch(
     output: Output,
     peer: &str,
     fetch: Fetch,
-    place: &LocalDestination<'_>,
+    place: &LocalDestination,
     on_first: &dyn Fn(&Path),
 ) -> Result<(), Failure> {
     let mut watch = fetch.watch()?;
@@ -462,7 +445,7 @@ async fn watch(
     let mut on_first = Some(on_first);
     while let Some(event) = watch.next().await {
         let event = event.map_err(|error| match destination::is_cause_of(&error) {
-            true => Failure::failed(place.describe(error, true)),
+            true => Failure::failed(place.describe(&error)),
             false => error.into(),
         });
         match event? {

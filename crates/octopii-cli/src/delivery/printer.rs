@@ -219,17 +219,6 @@ pub(crate) fn list_entries(
     }));
 }
 
-/// Warns if a source without entries has removed those of a peer. It is often a missing mount or a
-/// failed build.
-pub(crate) fn warn_if_emptied(peer: &str, report: &TreeReport, options: &TransferPlan) {
-    let is_empty = report.stored + report.unchanged + report.failed == 0 && report.directories <= 1;
-    if is_empty && report.removed > 0 && !options.force() {
-        let name = display_path(&report.name);
-        let verb = if options.dry_run() { "would empty" } else { "has emptied" };
-        tracing::warn!(target: ADVICE, "the source is empty, so --delete {verb} {name} at {peer}; --max-delete N limits removals");
-    }
-}
-
 /// Prints that a dry run would send a file of `size` bytes. `None` means that the file is
 /// unchanged.
 fn dry_run_file(output: Output, peer: &str, path: &Path, size: Option<u64>, mut object: Value) {

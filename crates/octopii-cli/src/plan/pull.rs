@@ -129,7 +129,7 @@ impl Plan<PullContent> {
 
         pull.is_pattern = path.as_ref().is_some_and(|path| path.contains(WILDCARDS));
         pull.path = path;
-        let options = fetch_options(args, args.name.as_deref(), Existing::KeepBoth);
+        let options = fetch_options(args, args.name.as_deref(), None);
         Ok(Self::new(pull, route, options, flags))
     }
 
@@ -158,7 +158,7 @@ impl Plan<PullContent> {
         let task = Task::Share { archive: flags.archive, copied: flags.copied.links() };
         let hosts = over_ssh(vec![host], task, &flags.ssh, Some(flags));
         let route = Route::Hosts(SessionPlan { suspects, ..hosts });
-        let options = fetch_options(args, name.as_deref(), Existing::Replace);
+        let options = fetch_options(args, name.as_deref(), Some(Existing::Replace));
         Ok(Self::new(pull, route, options, flags))
     }
 
@@ -272,7 +272,7 @@ fn check_destination(args: &GetArgs, destination: &Path) -> Result<(), Failure> 
         );
     }
 
-    // The file would get a numbered name beside the device, or be refused after connecting.
+    // The file would be refused only after connecting.
     if destination.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
         return Err(Failure::failed(format!(
             "{} is a device, a pipe or a socket: name a file or a directory as the destination, or \
@@ -283,12 +283,14 @@ fn check_destination(args: &GetArgs, destination: &Path) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Unlike `send`, `get` creates symbolic links by default, decides about existing names itself, and
-/// needs --force to mirror an empty source on every route. `existing` is the default of the route.
-fn fetch_options(args: &GetArgs, name: Option<&OsStr>, existing: Existing) -> TransferPlan {
+/// Unlike `send`, `get` decides about existing names itself. `existing` is the default of the
+/// route, if that differs from the default of the library.
+fn fetch_options(args: &GetArgs, name: Option<&OsStr>, existing: Option<Existing>) -> TransferPlan {
     let mut options = options(&args.transfer, TransferPlan::fetch());
     options.set_links(!args.no_links);
-    options.set_existing(args.existing.unwrap_or(existing));
+    if let Some(existing) = args.existing.or(existing) {
+        options.set_existing(existing);
+    }
     options.set_force(args.force);
     options.set_name(name.map(encode_name));
     options
@@ -375,8 +377,8 @@ fn name_for_host(
     has_name: bool,
     destination: &mut PathBuf,
 ) -> Result<Option<OsString>, Failure> {
-    // An existing directory can be meant as the place for a file, so a fetch replaces nothing in
-    // it. With a slash after the source, the user has asked for a directory.
+    // With a slash after the source, the user has asked for the content of a directory, as with
+    // rsync. It would otherwise go into a subdirectory of an existing destination.
     if ends_with_slash(source)
         && !ends_with_slash(destination)
         && let Some(parent) = destination.parent()

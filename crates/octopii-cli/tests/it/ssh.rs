@@ -13,10 +13,13 @@ mod edits;
 mod foreign_links;
 mod from;
 mod inplace;
+mod landing;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod libraries;
 mod losses;
 mod mistakes;
+#[cfg(target_os = "linux")]
+mod mounts;
 mod overlap;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod processors;
@@ -231,6 +234,20 @@ fn an_empty_source_deletes_only_with_force() {
     assert_eq!(scene.text("hosts/web1/build/precious"), "kept");
     succeeded(&scene.run(&[&args[..], &["--force"]].concat()));
     assert!(!scene.path("hosts/web1/build/precious").exists());
+}
+
+#[test]
+fn an_empty_source_empties_the_copy_at_a_peer_only_with_force() {
+    let scene = Scene::new(&[]);
+    let address = crate::free_addresses(1)[0].to_string();
+    let _receiver = scene.home.start(&["recv", "in", "--delete", "--bind", &address]);
+    let send = ["send", "--delete", "site/css", &address];
+    succeeded(&scene.run(&send));
+    fs::remove_file(scene.path("site/css/main.css")).unwrap();
+    failed(&scene.run(&send), 1, "--force");
+    assert_eq!(scene.names("in/css"), "main.css");
+    succeeded(&scene.run(&[&send[..], &["--force"]].concat()));
+    assert_eq!(scene.names("in/css"), "");
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii::internal::MissingDisks;
 use octopii::transfer::{
     EntryOutcome, FailureCode, FailureReason, INBOX, TransferPlan, TreeReport,
 };
@@ -174,6 +175,8 @@ impl SendingEnd {
             .set_checksum(options.checksum)
             .set_dry_run(options.dry_run)
             .set_delete((options.delete || options.force) && !source.is_empty())
+            .set_force(true)
+            .set_missing_disks(MissingDisks::Ignored)
             .set_compress(
                 (options.compress && self.local.is_none()).then_some(TransferPlan::COMPRESS_AUTO),
             )

@@ -73,9 +73,9 @@ fn split_file(typed: &OsStr, file: Option<&OsStr>) -> Result<(PathBuf, Option<St
         return Ok((path, None));
     }
 
-    // An existing file is replaced, whatever its name. A new path is a file only if it has the name
-    // of the source. Any other new path becomes a directory, unlike with scp.
-    let is_full_path = path.is_file() || (name == file && !path.exists());
+    // An existing file is replaced, whatever its name. A new path is a file only if it is named
+    // like one. Otherwise, a nightly `send dump-DATE host:backups` would overwrite itself.
+    let is_full_path = path.is_file() || (is_named_like(name, file) && !path.exists());
     if is_full_path {
         let dir = Path::new(".").join(path.with_file_name(""));
         return Ok((dir, Some(encode_name(name))));
@@ -85,6 +85,15 @@ fn split_file(typed: &OsStr, file: Option<&OsStr>) -> Result<(PathBuf, Option<St
         advice::warn_of_new_directory(&path, file);
     }
     Ok((path, None))
+}
+
+/// Returns whether `name` is that of `file`, has its extension, or is its name with a dot and a
+/// suffix.
+fn is_named_like(name: &OsStr, file: &OsStr) -> bool {
+    let extension = Path::new(file).extension().filter(|extension| !extension.is_empty());
+    let has_extension = extension.is_some() && Path::new(name).extension() == extension;
+    let suffix = name.as_encoded_bytes().strip_prefix(file.as_encoded_bytes());
+    has_extension || matches!(suffix, Some([] | [b'.', _, ..]))
 }
 
 /// Returns the real paths of `dir` and of the directories above it, as far as they do not exist.

@@ -40,7 +40,9 @@ use crate::sender::session::retry::{Retry, is_busy, within};
 use crate::sender::session::turn::SlotWait;
 use crate::shared::SharedServiceState;
 use crate::tracker::{TrackedTransfer, TransferDescription};
-use crate::{Digest, TransferError, TransferId, TransferPlan, TreeReport};
+use crate::{
+    Digest, FailureCode, SourceError, TransferError, TransferId, TransferPlan, TreeReport,
+};
 
 /// The transfer of a directory to one peer. `session` makes one attempt.
 struct TreeSender {
@@ -56,6 +58,8 @@ struct TreeSender {
     plan: Arc<TransferPlan>,
     /// Maximum number of entries that the receiver can still remove.
     max_delete: Option<u64>,
+    /// Whether this attempt lets the receiver remove nothing, because the source is empty.
+    spares_copy: bool,
     /// Whether the receiver was ever reached.
     connected: AtomicBool,
     /// Bytes of all files with an outcome, as of the latest report.
@@ -107,6 +111,7 @@ pub(crate) async fn send(
         source_id,
         plan: Arc::clone(&plan),
         max_delete: if plan.delete { plan.max_delete } else { None },
+        spares_copy: false,
         connected: AtomicBool::new(false),
         settled: AtomicU64::new(0),
         changed: Notify::new(),
@@ -173,12 +178,18 @@ impl TreeSender {
     async fn run_in_turn(&mut self) -> Result<(PathBuf, Digest), TransferError> {
         let mut slot = SlotWait::new(StreamKind::Tree, &self.plan);
         loop {
+            self.spares_copy = self.must_spare_copy().await;
             let source = Arc::clone(&self.source);
             let plan = Arc::clone(&self.plan);
             let walk = self.shared.executor.blocking(move || source.walk(&plan)).await?;
             let connection = self.shared.connect(self.addr, self.plan.node_id).await?;
             let error = match self.run(&connection, walk).await {
                 Ok(received) => return Ok(received),
+                Err(TransferError::PeerFailed { refusal, .. })
+                    if self.spares_copy && refusal.code == FailureCode::TooLarge =>
+                {
+                    return Err(SourceError::Empty(self.source.typed.clone()).into());
+                }
                 Err(error) => error,
             };
 
@@ -191,5 +202,17 @@ impl TreeSender {
             }
             self.activity = Arc::default();
         }
+    }
+
+    /// Returns whether the source is empty, and must not empty the copy. It is often the mount
+    /// point of a missing disk, or the result of a failed build.
+    async fn must_spare_copy(&self) -> bool {
+        // The caller of a fetch decides itself.
+        if !self.plan.delete || self.plan.force || self.plan.is_for_fetch() {
+            return false;
+        }
+        let source = Arc::clone(&self.source);
+        let plan = Arc::clone(&self.plan);
+        self.shared.executor.blocking(move || lookup::is_empty(&source.root, &plan)).await
     }
 }

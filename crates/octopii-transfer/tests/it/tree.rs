@@ -18,6 +18,7 @@ mod listings;
 mod many;
 mod max_delete;
 mod metadata;
+mod missing_disks;
 mod moved;
 mod other_type;
 mod owners;

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii_transfer::internal::{StoredFiles, predict_new_owner};
+use octopii_transfer::internal::predict_new_owner;
 use octopii_transfer::{
     Destination, Digest, EntryOutcome, Existing, FailureCode, Location, Offer, Pipe, ReceivePolicy,
     ReceivedChunk, ReceivedTree, Refusal, Transfer, TransferError, TransferId, TransferPlan,
-    TreeDestination, TreeOffer, TreePolicy, TreeReport, TreeTerms, decode_name, encode_name,
+    TreeDestination, TreeOffer, TreePolicy, TreeReport, TreeTerms, encode_name,
 };
 use octopii_transport::{Monitor, NodeId, PeerIdentity, Rights};
 use octopii_vfs::{FileKind, OpenMode, Vfs};
@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::claims::FetchClaims;
+use super::destination::{CopyPlace, FetchDestination, is_directory};
 use super::message::PURPOSE;
 use super::sharing::shares::OpenedShare;
 use crate::expected_transfers::{ExpectedTransferGuard, ExpectedTransfers};
@@ -53,19 +54,6 @@ struct ExpectedFetch {
     is_corrected: AtomicBool,
 }
 
-/// Destination of a fetch.
-#[derive(Debug, Clone)]
-pub(super) struct FetchDestination {
-    /// Path as given. A trailing slash means a directory.
-    pub(super) path: PathBuf,
-    /// Name of the content in a directory, unless the plan has one.
-    pub(super) name: OsString,
-    /// Replaces the path.
-    pub(super) pipe: Option<Pipe>,
-    /// Present in a watch that keeps the user's edits.
-    pub(super) stored_files: Option<Arc<StoredFiles>>,
-}
-
 /// Changes by all attempts to fetch a directory.
 pub(super) type SharedFetchTotals = Mutex<FetchTotals>;
 
@@ -92,6 +80,15 @@ pub(crate) struct FetchedContent {
     pub(crate) digest: Digest,
     pub(crate) bytes: u64,
     pub(crate) tree: Option<Box<TreeReport>>,
+}
+
+/// What a fetch would find at the destination of a file.
+#[derive(Debug)]
+pub(super) struct PredictedFile {
+    pub(super) path: PathBuf,
+    pub(super) existing: Existing,
+    /// Whether the path already has the content.
+    pub(super) is_equal: bool,
 }
 
 /// Permission for one transfer. Dropping it ends the permission.
@@ -126,19 +123,22 @@ impl ExpectedFetchGuard {
         }
     }
 
-    /// Returns the path of a file in a dry run, and whether it already has this content. Blocks.
-    pub(super) fn compare(&self, size: u64, digest: Digest) -> Result<(PathBuf, bool), Refusal> {
+    /// Compares a file with this content to its destination, for a dry run. Blocks.
+    pub(super) fn compare(&self, size: u64, digest: Digest) -> Result<PredictedFile, Refusal> {
         let ExpectedFetch { to, plan, .. } = &*self.expected;
 
-        let (dir, name) = to.split(plan, |path| self.receiver.is_directory(path));
-        let path = dir.join(name);
-        let Ok(found) = self.receiver.vfs.metadata(&path) else { return Ok((path, false)) };
+        let place = self.receiver.place(to, plan);
+        let path = place.path();
+        let existing = place.existing_file(plan);
+        let Ok(found) = self.receiver.vfs.metadata(&path) else {
+            return Ok(PredictedFile { path, existing, is_equal: false });
+        };
 
         // An unreadable file would not be kept either.
         let file = Path::new(".").join(&path);
         let is_equal =
             found.len == size && self.receiver.hash(&file, &|| true) == Some((size, digest));
-        match plan.existing() {
+        match existing {
             Existing::Skip if !is_equal => {
                 Err(Refusal::new(FailureCode::Skipped, "the name exists"))
             }
@@ -150,9 +150,9 @@ impl ExpectedFetchGuard {
             }
             Existing::Replace if !is_equal && !plan.archive() => {
                 predict_new_owner(&*self.receiver.vfs, &file);
-                Ok((path, is_equal))
+                Ok(PredictedFile { path, existing, is_equal })
             }
-            _ => Ok((path, is_equal)),
+            _ => Ok(PredictedFile { path, existing, is_equal }),
         }
     }
 }
@@ -200,9 +200,9 @@ impl FetchReceiver {
         ExpectedFetchGuard { id, expected, receiver: self.clone() }
     }
 
-    /// Returns the directory and the name that a file would get. Blocks.
-    pub(super) fn place(&self, to: &FetchDestination, plan: &TransferPlan) -> (PathBuf, OsString) {
-        to.split(plan, |path| self.is_directory(path))
+    /// Returns the place that the content would get. Blocks.
+    pub(super) fn place(&self, to: &FetchDestination, plan: &TransferPlan) -> CopyPlace {
+        to.place(&*self.vfs, plan)
     }
 
     /// Returns the size of a file if it has this digest, and is durable. After any error, a
@@ -250,9 +250,14 @@ impl FetchReceiver {
         }
     }
 
-    fn is_directory(&self, path: &Path) -> bool {
-        let found = self.vfs.canonicalize(path).and_then(|path| self.vfs.metadata(&path));
-        found.is_ok_and(|found| found.kind == FileKind::Directory)
+    /// Returns the destination of a directory, with the options of `plan`.
+    fn tree_at(dir: PathBuf, name: OsString, plan: &TransferPlan) -> TreeDestination {
+        TreeDestination {
+            existing: plan.existing(),
+            links: plan.links(),
+            delete: plan.delete(),
+            ..TreeDestination::new(dir, name)
+        }
     }
 }
 
@@ -282,30 +287,6 @@ impl FetchTotals {
     }
 }
 
-impl FetchDestination {
-    /// Returns the directory and the name for the content. `is_directory` tells whether the whole
-    /// path is a directory for it.
-    fn split(
-        &self,
-        plan: &TransferPlan,
-        is_directory: impl FnOnce(&Path) -> bool,
-    ) -> (PathBuf, OsString) {
-        if let Some(name) = plan.name() {
-            return (self.path.clone(), decode_name(name));
-        }
-
-        let ends_with_slash = self.path.as_os_str().as_encoded_bytes().ends_with(b"/");
-        if let Some(name) = self.path.file_name()
-            && !ends_with_slash
-            && !is_directory(&self.path)
-        {
-            let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
-            return (parent.unwrap_or(Path::new(".")).to_owned(), name.to_owned());
-        }
-        (self.path.clone(), self.name.clone())
-    }
-}
-
 fn not_requested() -> Refusal {
     Refusal::rejected("the receiver has not requested this transfer")
 }
@@ -323,20 +304,22 @@ impl ReceivePolicy for FetchReceiver {
         if to.pipe.is_some() {
             return Ok(Destination::Memory { limit: u64::MAX });
         }
-        let (dir, name) = to.split(plan, |path| self.is_directory(path));
-        let name = encode_name(&name);
-        Ok(Destination::File { dir, name, existing: plan.existing() })
+        let place = self.place(to, plan);
+        let existing = place.existing_file(plan);
+        Ok(Destination::File { dir: place.dir, name: encode_name(&place.name), existing })
     }
 
     fn compare(&self, offer: &Offer, would_correct: &dyn Fn(&Path) -> bool) {
         let Some(expected) = self.find(offer.id, &offer.peer) else { return };
         let ExpectedFetch { to, plan, is_corrected, .. } = &*expected;
-        if to.pipe.is_some() || plan.existing() != Existing::Replace {
+        if to.pipe.is_some() {
             return;
         }
 
-        let (dir, name) = to.split(plan, |path| self.is_directory(path));
-        is_corrected.store(would_correct(&dir.join(name)), Ordering::Relaxed);
+        let place = self.place(to, plan);
+        if place.existing_file(plan) == Existing::Replace {
+            is_corrected.store(would_correct(&place.path()), Ordering::Relaxed);
+        }
     }
 
     fn pipe(&self, offer: &Offer) -> Option<Pipe> {
@@ -383,18 +366,7 @@ impl TreePolicy for FetchReceiver {
             ));
         }
 
-        // An existing directory is the copy of an earlier fetch, which this one continues or
-        // updates.
-        let (mut dir, mut name) = to.split(plan, |_| false);
-        // The peer decides whether it sends a file or a directory. It must not replace files in a
-        // directory that was named as the place for a file.
-        let (file_dir, file_name) = to.split(plan, |_| true);
-        let is_place = file_dir != dir || file_name != name;
-        let existing = match plan.existing() {
-            Existing::Replace if is_place => Existing::KeepBoth,
-            existing => existing,
-        };
-
+        let CopyPlace { mut dir, mut name, .. } = self.place(to, plan);
         // A dry run creates no parent. Any other missing directory has the same outcome.
         while offer.dry_run
             && self.vfs.metadata(&dir).is_err()
@@ -404,15 +376,17 @@ impl TreePolicy for FetchReceiver {
             dir = Path::new(".").join(parent);
         }
 
-        let links = plan.links();
-        let delete = plan.delete();
-        Ok(TreeDestination { existing, links, delete, ..TreeDestination::new(dir, name) })
+        Ok(Self::tree_at(dir, name, plan))
     }
 
     fn terms(&self, offer: &TreeOffer) -> TreeTerms {
         let mut terms = TreeTerms::default();
         match self.find(offer.id, &offer.peer).as_deref() {
             Some(ExpectedFetch { to, plan, history, .. }) => {
+                terms.needs_exact_name = self.place(to, plan).needs_exact_name(plan);
+                let possible_copy = to.possible_copy(&*self.vfs, plan);
+                terms.earlier_copy =
+                    possible_copy.map(|(dir, name)| Self::tree_at(dir, name, plan));
                 terms.stored_files.clone_from(&to.stored_files);
                 terms.exclude = plan.exclude().clone();
                 terms.refuses_empty_source = !plan.force();
@@ -460,10 +434,10 @@ impl TreePolicy for FetchReceiver {
         let totals = *expected.history.lock();
 
         // `accept` has put another directory in the place of a missing parent.
-        let (dir, name) = expected.to.split(&expected.plan, |_| false);
-        if offer.dry_run && !self.is_directory(&dir) {
-            path = dir.join(&name);
-            report.name = name.into();
+        let place = self.place(&expected.to, &expected.plan);
+        if offer.dry_run && !is_directory(&*self.vfs, &place.dir) {
+            path = place.path();
+            report.name = place.name.into();
         }
 
         report.retries = totals.interruptions;
@@ -482,30 +456,5 @@ impl TreePolicy for FetchReceiver {
             expected.history.lock().interruptions += 1;
             expected.advance(FetchReceiveState::Failed(error.clone()));
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn content_goes_into_a_directory_or_gets_the_last_name() {
-        let split = |path: &str, is_directory: bool| {
-            let to = FetchDestination {
-                path: path.into(),
-                name: "own".into(),
-                pipe: None,
-                stored_files: None,
-            };
-            let (dir, name) = to.split(&TransferPlan::fetch(), |_| is_directory);
-            format!("{} {}", dir.display(), name.display())
-        };
-        assert_eq!(split("copies/", false), "copies/ own");
-        assert_eq!(split("copies", true), "copies own");
-        assert_eq!(split("copies/new", false), "copies new");
-        assert_eq!(split("new", false), ". new");
-        assert_eq!(split(".", false), ". own");
-        assert_eq!(split("..", false), ".. own");
     }
 }

@@ -9,8 +9,8 @@ use octopii_transfer::{Digest, Pipe, TransferPlan, TreeReport, decode_name};
 use octopii_transport::{Address, ConnectError};
 
 use super::caller::FetchingNode;
+use super::destination::FetchDestination;
 use super::message::Requested;
-use super::receiver::FetchDestination;
 
 /// A fetch of shared content. It starts when it is awaited.
 ///
@@ -38,8 +38,8 @@ pub struct Fetch {
 /// Fetched content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetched {
-    /// Path of the file or directory. If the name already existed, it has a numeric suffix. Empty
-    /// for a fetch into a writer.
+    /// Path of the file or directory. If its name in a destination directory already existed, it
+    /// can have a numeric suffix. Empty for a fetch into a writer.
     pub path: PathBuf,
     /// Address of the peer that has sent the content, or its last part. If this node already had
     /// the content with the requested digest, this is its own address.

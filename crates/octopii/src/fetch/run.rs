@@ -18,7 +18,7 @@ use super::error::FetchError;
 use super::message::{FETCH, FetchPhase, FetchProgress, Requested};
 use super::peers::CandidatePeers;
 use super::pull::{PULL, PULL_CHANGING, PullEvent, PullRequest, Selected, Summary};
-use super::receiver::{FetchReceiveState, FetchedContent, SharedFetchTotals};
+use super::receiver::{FetchReceiveState, FetchedContent, PredictedFile, SharedFetchTotals};
 use super::request::{Fetch, Fetched};
 
 /// Maximum duration of one call: the latest deadline that a call can have, 49 days.
@@ -81,8 +81,7 @@ impl Fetch {
         let receiver = self.node.receiver.clone();
         let to = self.to.clone();
         let plan = self.plan.clone();
-        let (dir, name) = self.executor().blocking(move || receiver.place(&to, &plan)).await;
-        let path = dir.join(name);
+        let path = self.executor().blocking(move || receiver.place(&to, &plan)).await.path();
         let destination = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
         let _claim = self.node.claims().take(FetchClaim::Destination(destination)).await;
 
@@ -213,8 +212,9 @@ impl Fetch {
         {
             let comparing = executor.blocking(move || (expected.compare(bytes, digest), expected));
             let (compared, expected) = comparing.await;
-            let (path, is_equal) = compared.map_err(FetchError::of_refusal)?;
-            if is_equal && self.plan.existing() == Existing::Replace {
+            let PredictedFile { path, existing, is_equal } =
+                compared.map_err(FetchError::of_refusal)?;
+            if is_equal && existing == Existing::Replace {
                 // Only an offer has the metadata. This node refuses it in a dry run, so the call
                 // fails.
                 request.options.dry_run = false;

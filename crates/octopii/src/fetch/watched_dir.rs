@@ -4,12 +4,14 @@ use std::convert::Infallible;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transfer::Exclude;
 use octopii_transfer::internal::CopyLinks;
 use octopii_transport::{Backoff, Executor};
-use octopii_vfs::{ChangedDirs, DirWatcher};
+use octopii_vfs::internal::{Mount, MountHistory};
+use octopii_vfs::{ChangedDirs, DirWatcher, RealVfs};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -22,7 +24,7 @@ const QUIET: Duration = Duration::from_millis(200);
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 /// Time between two checks for events of the system.
 const BETWEEN_READS: Duration = Duration::from_millis(100);
-/// Time between two checks that the path still leads to the watched directory.
+/// Longest time between two checks of the path and of the mounts.
 const BETWEEN_CHECKS: Duration = Duration::from_secs(1);
 /// Pauses between attempts to watch a missing directory.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
@@ -69,8 +71,11 @@ impl UnsentChanges {
 
 /// A local directory that is watched.
 pub(crate) struct WatchedDir {
-    /// Path without symbolic links.
-    pub(crate) path: PathBuf,
+    /// Absolute path. The watch follows when a symbolic link in it gets another target.
+    path: PathBuf,
+    target: Mutex<WatchTarget>,
+    /// Gets the mounts that the watch sees.
+    mounts: Arc<MountHistory>,
     exclude: Exclude,
     links: CopyLinks,
     executor: Executor,
@@ -80,21 +85,46 @@ pub(crate) struct WatchedDir {
     asked: Notify,
 }
 
+/// Where the path of a [`WatchedDir`] has led most recently.
+#[derive(Debug, Clone)]
+pub(crate) struct WatchTarget {
+    /// Has no symbolic links, once the directory is watched.
+    pub(crate) path: PathBuf,
+    /// The device that the watch has first found at this path.
+    pub(crate) device: Option<u64>,
+}
+
+/// The directory that a path leads to at one time.
+#[derive(Debug, PartialEq, Eq)]
+struct DirIdentity {
+    real_path: PathBuf,
+    device: u64,
+    inode: u64,
+}
+
 impl WatchedDir {
     pub(crate) fn new(
         path: PathBuf,
+        mounts: Arc<MountHistory>,
         exclude: Exclude,
         links: CopyLinks,
         executor: Executor,
     ) -> Self {
         Self {
+            target: Mutex::new(WatchTarget { path: path.clone(), device: None }),
             path,
+            mounts,
             exclude,
             links,
             executor,
             read_until: watch::Sender::default(),
             asked: Notify::new(),
         }
+    }
+
+    /// Returns the directory whose changes are reported.
+    pub(crate) fn target(&self) -> WatchTarget {
+        self.target.lock().clone()
     }
 
     /// Waits until all changes so far were passed on. While the directory cannot be watched, they
@@ -141,30 +171,37 @@ impl WatchedDir {
         missed: &ChangedDirs,
         failures: &mut u32,
     ) -> io::Result<()> {
-        let path = self.path.clone();
+        // Read first, so that the checks below detect a change in between.
+        let identity = self.identify().await?;
+        let mounts = self.observe_mounts(&identity.real_path).await?;
+        let path = identity.real_path.clone();
         let exclude = self.exclude.clone();
-        let open = move || {
-            // Read first, so that the check below detects a replacement in between.
-            let id = id_of(&path)?;
-            let ignored = move |path: &Path, is_directory| exclude.matches(path, is_directory);
-            Ok::<_, io::Error>((id, DirWatcher::new(&path, ignored)?))
-        };
-        let (id, mut watcher) = self.executor.blocking(open).await?;
+        let ignored = move |path: &Path, is_directory| exclude.matches(path, is_directory);
+        let mut watcher = self.executor.blocking(move || DirWatcher::new(&path, ignored)).await?;
+        self.retarget(&identity);
         let mut targets = self.scan_links().await?;
         let mut checked = Instant::now();
         *failures = 0;
         unsent.iter().for_each(|unsent| unsent.as_ref().add(missed));
         loop {
-            let _ = timeout(BETWEEN_READS, self.asked.notified()).await;
-            // The system reports neither a mount on the directory nor a directory above it that has
-            // moved.
-            if checked.elapsed() >= BETWEEN_CHECKS {
-                let path = self.path.clone();
-                if self.executor.blocking(move || id_of(&path)).await.ok() != Some(id) {
+            let is_asked = timeout(BETWEEN_READS, self.asked.notified()).await.is_ok();
+            let now = Some(Instant::now());
+            let has_events = watcher.has_events()?;
+
+            // The system reports no new mount, no new target of a link, and no directory above that
+            // has moved. The events of an earlier target, which a deployment may be deleting, must
+            // not reach the copy.
+            let is_due = is_asked || checked.elapsed() >= BETWEEN_CHECKS;
+            if (is_due || has_events) && !self.identify().await.is_ok_and(|it| it == identity) {
+                return Ok(());
+            }
+            if is_due {
+                if self.observe_mounts(&identity.real_path).await? != mounts {
                     return Ok(());
                 }
                 checked = Instant::now();
             }
+
             if let Some(earlier) = targets.as_mut().filter(|targets| targets.is_due())
                 && let Some(latest) = self.scan_links().await?
             {
@@ -172,8 +209,7 @@ impl WatchedDir {
                 unsent.iter().for_each(|unsent| unsent.as_ref().add(&changed));
                 *earlier = latest;
             }
-            let now = Some(Instant::now());
-            if !watcher.has_events()? {
+            if !has_events {
                 self.read_until.send_replace(now);
                 continue;
             }
@@ -191,22 +227,47 @@ impl WatchedDir {
         }
     }
 
+    async fn identify(&self) -> io::Result<DirIdentity> {
+        let path = self.path.clone();
+        let identifying = move || {
+            let real_path = path.canonicalize()?;
+            let found = real_path.metadata()?;
+            Ok(DirIdentity { real_path, device: found.dev(), inode: found.ino() })
+        };
+        self.executor.blocking(identifying).await
+    }
+
+    /// Another device at the same path is no new target, but the sign of a missing disk.
+    fn retarget(&self, now: &DirIdentity) {
+        let mut target = self.target.lock();
+        if target.device.is_none() || target.path != now.real_path {
+            *target = WatchTarget { path: now.real_path.clone(), device: Some(now.device) };
+        }
+    }
+
+    /// Returns the mounts in and above `dir`, except those in excluded directories.
+    async fn observe_mounts(&self, dir: &Path) -> io::Result<Vec<Mount>> {
+        let history = Arc::clone(&self.mounts);
+        let path = dir.to_owned();
+        let mut mounts = self.executor.blocking(move || history.observe(&RealVfs, &path)).await?;
+
+        let is_excluded = |path: &Path| path != Path::new("") && self.exclude.matches(path, true);
+        mounts.retain(|mount| {
+            !mount.point().strip_prefix(dir).is_ok_and(|below| below.ancestors().any(is_excluded))
+        });
+        Ok(mounts)
+    }
+
     /// Returns what lies behind the followed links, or `None` if the transfers follow none.
     async fn scan_links(&self) -> io::Result<Option<LinkTargets>> {
         if !self.links.is_on() {
             return Ok(None);
         }
-        let path = self.path.clone();
+        let path = self.target().path;
         let exclude = self.exclude.clone();
         let links = self.links;
         self.executor.blocking(move || LinkTargets::scan(&path, &exclude, links)).await.map(Some)
     }
-}
-
-/// Returns the device and inode of a directory.
-fn id_of(path: &Path) -> io::Result<(u64, u64)> {
-    let metadata = path.metadata()?;
-    Ok((metadata.dev(), metadata.ino()))
 }
 
 #[cfg(test)]
@@ -217,10 +278,10 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn caught_up_watch_has_the_latest_change() {
-        let (home, unsent) =
-            (tempfile::tempdir().unwrap(), [std::sync::Arc::<UnsentChanges>::default()]);
+        let (home, unsent) = (tempfile::tempdir().unwrap(), [Arc::<UnsentChanges>::default()]);
         let dir = WatchedDir::new(
             home.path().to_owned(),
+            Arc::default(),
             Exclude::default(),
             CopyLinks::Off,
             Executor::new(tokio::runtime::Handle::current()),

@@ -97,11 +97,11 @@ impl OctopiiNode {
     /// [options](Fetch) if necessary, then await the result. `path` begins with the name of the
     /// shared directory.
     ///
-    /// If the destination ends with a slash, the content is stored inside that directory. A file is
-    /// also stored inside the destination if that is an existing directory. Otherwise, the last
-    /// component of the destination is the new name. An existing file is kept, and the new file
-    /// gets a numeric suffix. A directory that was fetched before is updated, and an existing empty
-    /// directory is reused.
+    /// If the destination is an existing directory or ends with a slash, the content is stored
+    /// inside it. If the name is taken there, the new copy gets a numeric suffix. Any other
+    /// destination is the path of the copy itself: a file replaces the file at that path. In both
+    /// cases, an earlier copy of the same directory is updated, also if the destination itself is
+    /// that copy. [`Fetch::existing`] sets another policy.
     ///
     /// ```no_run
     /// # async fn example(node: octopii::OctopiiNode) -> Result<(), octopii::transfer::FetchError> {

@@ -100,7 +100,9 @@ impl<P> Transfer<All<P>> {
     /// dropped.
     ///
     /// Changes leave after a pause of 0.2 s, or after 1 s while others follow. If a peer is away,
-    /// the node tries until it is back, and then sends the differences.
+    /// the node tries until it is back, and then sends the differences. If the path is a symlink
+    /// that gets another target, the copies follow. If a disk inside the directory is unmounted,
+    /// they keep its files, and its mount point is a failed entry.
     ///
     /// ```no_run
     /// # async fn example(node: octopii::OctopiiNode) -> Result<(), octopii::TransferError> {

@@ -99,9 +99,12 @@ macro_rules! shared_setters {
             /// receiver removes files last, and keeps its version of omitted and failed entries.
             /// Only for directories.
             ///
-            /// The receiver of a push must allow it. A fetch of an empty directory removes nothing
-            /// and fails, unless it has [`force`](Fetch::force).
+            /// The receiver of a push must allow it. If the source is empty, the transfer removes
+            /// nothing and fails, unless it has [`force`](Self::force).
             delete() => set_delete(true).set_only_directory(true);
+            /// Lets [`delete`](Self::delete) remove everything if the source is empty. The mount
+            /// point of a missing disk is empty too.
+            force() => set_force(true);
             /// Maximum number of files, links and directories that [`delete`](Self::delete) removes
             /// at each receiver in one transfer. Default: no limit. Only for directories.
             ///
@@ -192,11 +195,9 @@ impl Fetch {
         /// contains it.
         name(name: impl Into<OsString>) => set_name(Some(encode_name(name.into())));
         /// Treatment of an existing file or directory with the name of the new one. Default: keeps
-        /// both. In any case, a file that this node already has under the name is not sent.
+        /// both inside a directory, and [replaces a file](crate::OctopiiNode::fetch) whose path you
+        /// have named. In any case, a file that this node already has under the name is not sent.
         existing(existing: Existing) => set_existing(existing);
-        /// Lets [`delete`](Self::delete) remove everything if the shared directory is empty. The
-        /// mount point of a missing disk is empty too.
-        force() => set_force(true);
         /// Whether to create the symbolic links that cannot point outside the directory. Default:
         /// yes.
         links(links: bool) => set_links(links);

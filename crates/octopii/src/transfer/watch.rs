@@ -4,18 +4,17 @@
 //! each peer receives the changed directories in transfers of its own. A slow or missing peer thus
 //! delays no other.
 
-use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use octopii_transfer::internal::MissingDisks;
 use octopii_transfer::{
     FailureCode, Receipt, Source, SourceError, TransferError, TransferPlan, TreeReport,
 };
 use octopii_transport::internal::WorkClass;
-use octopii_transport::{Address, Backoff};
+use octopii_transport::{Address, Backoff, ConnectError};
 use octopii_vfs::ChangedDirs;
 use tokio::sync::mpsc;
 
@@ -41,7 +40,8 @@ pub enum WatchEvent {
         peer: Address,
         /// Outcome of the transfer. Later transfers count only entries of changed directories.
         report: Box<TreeReport>,
-        /// Whether the peer has everything. If not, further transfers follow.
+        /// Whether the peer has everything, and no entry has failed. If not, further transfers
+        /// follow.
         in_step: bool,
     },
     /// The peer cannot be reached, or refuses the directory. The node retries until it succeeds,
@@ -106,28 +106,26 @@ async fn run(
     let name = plan.name().clone().or_else(|| path.file_name().map(octopii_transfer::encode_name));
     let executor = node.executor().for_class(WorkClass::Application);
     let at = path.clone();
-    let found = executor.blocking(move || {
-        let path = at.canonicalize()?;
-        let device = path.metadata()?.dev();
-        Ok::<_, io::Error>((path, device))
-    });
-    // Every transfer has to send the same directory, even if a link refers to another one later.
-    let (real_path, device) = match found.await {
-        Ok(found) => found,
+    // The working directory of the process can change during the watch.
+    let found = executor.blocking(move || at.metadata().and_then(|_| std::path::absolute(&at)));
+    let absolute = match found.await {
+        Ok(absolute) => absolute,
         Err(error) => return unwatched(error),
     };
+    let mounts = Arc::default();
     plan.set_name(name)
         .set_only_directory(true)
         .set_typed_path(Some(path.clone()))
-        .set_device(Some(device));
-    let dir = WatchedDir::new(real_path, plan.exclude().clone(), plan.copy_links(), executor);
+        .set_missing_disks(MissingDisks::Seen(Arc::clone(&mounts)));
+    let dir =
+        WatchedDir::new(absolute, mounts, plan.exclude().clone(), plan.copy_links(), executor);
     let unsent: Vec<Arc<UnsentChanges>> = peers.iter().map(|_| Arc::default()).collect();
     let sending = async {
         // Changes during the first transfer are sent after it.
         join_all(unsent.iter().map(|unsent| unsent.changed())).await;
         unsent.iter().for_each(|unsent| drop(unsent.take()));
         let addresses = peers.iter().cloned().map(Ok).collect();
-        let outcomes = send(node.clone(), Source::from(&dir.path), addresses, plan.clone()).await;
+        let outcomes = send_target(&node, &dir, addresses, plan.clone()).await;
         let pushes = peers.iter().zip(&unsent).zip(outcomes).map(|((peer, unsent), first)| {
             let push = PushSync {
                 node: &node,
@@ -148,6 +146,18 @@ async fn run(
         never = dir.watch(&unsent, unwatched) => match never {},
         () = sending => {}
     }
+}
+
+/// Sends the directory whose changes are reported, even if a link already refers to another one.
+async fn send_target(
+    node: &OctopiiNode,
+    dir: &WatchedDir,
+    peers: Vec<Result<Address, ConnectError>>,
+    mut plan: TransferPlan,
+) -> Vec<Result<Receipt, TransferError>> {
+    let target = dir.target();
+    plan.set_device(target.device);
+    send(node.clone(), Source::from(target.path), peers, plan).await
 }
 
 /// Sends changes to one peer.
@@ -179,14 +189,8 @@ impl SyncDirection for PushSync<'_> {
             }
             let mut plan = self.plan.clone();
             plan.set_changed(Some(due.clone()));
-            outcome = send(
-                self.node.clone(),
-                Source::from(&self.dir.path),
-                vec![Ok(self.peer.clone())],
-                plan,
-            )
-            .await
-            .pop();
+            outcome =
+                send_target(self.node, self.dir, vec![Ok(self.peer.clone())], plan).await.pop();
         }
         match outcome {
             Some(Ok(Receipt { tree: Some(report), .. })) => {

@@ -10,7 +10,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii::rpc::Code;
-use octopii::transfer::{Digest, EntryOutcome, FetchEvent, FetchWatch, SharedKind, SharedPath};
+use octopii::transfer::{
+    Digest, EntryOutcome, Existing, FetchEvent, FetchWatch, SharedKind, SharedPath,
+};
 use octopii::{Config, OctopiiNode};
 use octopii_testkit::simulated;
 use tempfile::tempdir;
@@ -95,6 +97,68 @@ async fn empty_destination_is_used_and_then_updated() {
             assert_eq!(fetch.await.unwrap().path, copy);
         }
         assert_eq!(files(&home.join("copies")), "new/a new/b new/sub/c");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_fetch_to_a_named_path_does_not_leave_the_old_content() {
+    with_site(async |home, holder, node| {
+        let (peer, dir) = (holder.local_addr(), home.join("etc"));
+        let copy = dir.join("a");
+        let named = || node.fetch(peer, "site/a", &copy);
+        for (fetch, expected) in [
+            (named(), "a"),
+            (node.fetch(peer, "site/a", &dir).name("a"), "a"),
+            (node.fetch_digest(Digest::of(b"1"), [peer], &copy), "a"),
+            (named().existing(Existing::KeepBoth), "a (1)"),
+            (node.fetch(peer, "site/a", &dir), "a (1)"),
+        ] {
+            put(&dir, "a", b"old");
+            assert_eq!(fetch.await.unwrap().path, dir.join(expected));
+            assert_eq!(fs::read(dir.join(expected)).unwrap(), b"1");
+        }
+        named().existing(Existing::Refuse).await.unwrap_err();
+        assert_eq!(fs::read(&copy).unwrap(), b"old");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn directory_goes_into_an_existing_one_unless_that_is_its_copy() {
+    with_site(async |home, holder, node| {
+        let fetch = |path, to: &str| node.fetch(holder.local_addr(), path, home.join(to)).delete();
+        fs::create_dir(home.join("empty")).unwrap();
+        put(home, "full/mine", b"");
+        for (to, copy) in [("new", "new"), ("empty", "empty/site"), ("full", "full/site")] {
+            for _ in 0..2 {
+                assert_eq!(fetch("site", to).dry_run().await.unwrap().path, home.join(copy));
+                assert_eq!(fetch("site", to).await.unwrap().path, home.join(copy));
+            }
+        }
+        assert_eq!(files(&home.join("full")), "mine site/a site/b site/sub/c");
+
+        // The copy of another source is a directory like any other.
+        fs::remove_dir_all(home.join("new/sub")).unwrap();
+        assert_eq!(fetch("site/sub", "new").await.unwrap().path, home.join("new/sub"));
+        assert_eq!(files(&home.join("new")), "a b sub/c");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn named_path_of_a_directory_gets_no_number() {
+    with_site(async |home, holder, node| {
+        let dir = home.join("copies");
+        let fetch = |to: &Path| node.fetch(holder.local_addr(), "site", to);
+        put(&dir, "file", b"");
+        put(&dir, "other/mine", b"");
+        fetch(&dir.join("file")).await.unwrap_err();
+        fetch(&dir).name("other").await.unwrap_err();
+        assert_eq!(files(&dir), "file other/mine");
+
+        let asked = fetch(&dir).name("other").existing(Existing::KeepBoth).await.unwrap();
+        assert_eq!(asked.path, dir.join("other (1)"));
     })
     .await;
 }

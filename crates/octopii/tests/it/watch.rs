@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -89,7 +90,7 @@ fn copies_equal_the_source_after_a_build() {
         fs::create_dir(&site).unwrap();
         let copies = [b.inbox_dir().join("site"), c.inbox_dir().join("site")];
         let peers = [b.local_addr(), c.local_addr()];
-        let mut watch = a.transfer_to_all(&site, peers).delete().watch().unwrap();
+        let mut watch = a.transfer_to_all(&site, peers).delete().force().watch().unwrap();
         let writing = site.clone();
         let writer = std::thread::spawn(move || build(&writing));
         let mut states = BTreeMap::new();
@@ -182,5 +183,62 @@ fn replaced_directory_is_followed() {
         until_equal(&mut watch, &site, &copy).await;
         let error = a.transfer(b"x".to_vec(), b.local_addr()).watch().unwrap_err();
         assert!(matches!(error, TransferError::InvalidOptions(_)), "{error}");
+    });
+}
+
+/// Both versions have the same size and time, and the deployment deletes the first one at once.
+#[test]
+fn link_with_a_new_target_is_followed() {
+    let home = tempdir().unwrap();
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(async {
+        let a = OctopiiNode::start(config(home.path(), "a"), &runtime).await.unwrap();
+        let b = receiver(config(home.path(), "b"), &runtime).await;
+        let at = |path: &str| home.path().join(path);
+        for version in ["v1", "v2"] {
+            let page = at(version).join("page");
+            fs::create_dir(at(version)).and_then(|()| fs::write(&page, version)).unwrap();
+            fs::File::open(page).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        }
+        let (current, copy) = (at("current"), [b.inbox_dir().join("current")]);
+        symlink("v1", &current).unwrap();
+        let mut watch = a.transfer(&current, b.local_addr()).delete().watch().unwrap();
+        until_equal(&mut watch, &current, &copy).await;
+
+        symlink("v2", at("next")).and_then(|()| fs::rename(at("next"), &current)).unwrap();
+        fs::remove_dir_all(at("v1")).unwrap();
+        until_equal(&mut watch, &current, &copy).await;
+        fs::write(at("v2/later"), "").unwrap();
+        until_equal(&mut watch, &current, &copy).await;
+    });
+}
+
+#[test]
+fn peer_is_not_in_step_while_an_entry_fails() {
+    let home = tempdir().unwrap();
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(async {
+        let a = OctopiiNode::start(config(home.path(), "a"), &runtime).await.unwrap();
+        let b = receiver(config(home.path(), "b"), &runtime).await;
+        let site = home.path().join("site");
+        for dir in ["bad", "good"] {
+            fs::create_dir_all(site.join(dir)).unwrap();
+        }
+        // The receiver is not privileged, and refuses this link.
+        symlink("/outside", site.join("bad/link")).unwrap();
+        let mut watch = a.transfer(&site, b.local_addr()).archive().watch().unwrap();
+        let mut next_transfer = async || match next(&mut watch).await {
+            WatchEvent::Sent { report, in_step, .. } => (report.stored, in_step),
+            event => panic!("{event:?}"),
+        };
+        assert_eq!(next_transfer().await, (0, false));
+
+        // This transfer need not read the directory of the link.
+        fs::write(home.path().join("new"), "").unwrap();
+        fs::rename(home.path().join("new"), site.join("good/new")).unwrap();
+        assert_eq!(next_transfer().await, (1, false));
+
+        fs::remove_file(site.join("bad/link")).unwrap();
+        while !next_transfer().await.1 {}
     });
 }

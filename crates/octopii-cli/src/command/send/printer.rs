@@ -68,9 +68,6 @@ impl<'a> EventPrinter<'a> {
             PeerAnswer::File(result) => printer.file(peer, result, outcome.tally),
             PeerAnswer::Directory(report) => {
                 printer.directory(peer, report.as_deref(), item.options.dry_run());
-                if let Ok(report) = report {
-                    printer::warn_if_emptied(peer, report, &item.options);
-                }
             }
             PeerAnswer::IsNeeded(is_needed, size) => printer.dry_run_file(peer, is_needed, *size),
             PeerAnswer::NotTried(_) => {}
@@ -78,11 +75,7 @@ impl<'a> EventPrinter<'a> {
     }
 
     fn print_changes(&self, changes: WatchReport<'_>) {
-        let WatchReport { item, peer, report, is_in_sync, is_back } = changes;
-        // The report does not count the directories that have not changed.
-        if report.removed > 0 && item.path.read_dir().is_ok_and(|mut it| it.next().is_none()) {
-            printer::warn_if_emptied(peer, report, &item.options);
-        }
+        let WatchReport { peer, report, is_in_sync, is_back } = changes;
         printer::changes(self.output, peer, "sent", report, is_in_sync, is_back);
     }
 

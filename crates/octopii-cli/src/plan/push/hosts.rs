@@ -87,7 +87,6 @@ pub(super) fn only_file(
     (is_one_file && agrees).then_some(name)
 }
 
-/// Unlike `get`, only a host refuses to mirror an empty source. Other peers cause a warning.
 pub(super) fn consent(args: &SendArgs) -> ReceivePermissions {
     let flags = &args.transfer;
     ReceivePermissions {

@@ -245,8 +245,12 @@ fn a_directory_is_restored_only_on_request() {
     let scene = Scene::new(&["web1"]);
     scene.put("hosts/web1/backup/site/index.html", "from the backup");
     scene.put("hosts/web1/bin/site", "program");
-    scene.warns(&["get", "web1:backup/site", "site"], "site (1)");
-    assert_eq!(scene.text("site/index.html"), "index");
+    succeeded(&scene.run(&["get", "web1:backup/site", "site"]));
+    assert_eq!(
+        [scene.text("site/index.html"), scene.text("site/site/index.html")],
+        ["index", "from the backup"]
+    );
+    fs::remove_dir_all(scene.path("site/site")).unwrap();
     for source in ["web1:backup/site", "web1:bin/site"] {
         assert_eq!(scene.warnings(&["get", "--existing", "replace", source, "site"]), [""; 0]);
     }
@@ -279,12 +283,6 @@ fn surprising_removals_cause_a_warning() {
     let scene = Scene::new(&["web1"]);
     scene.warns(&["send", "--delete", "site/", "web1:www"], "arrives as web1:www/site");
     scene.warns(&["get", "--delete", "web1:www/site/", "back/"], "arrives as back/site");
-    let address = free_addresses(1)[0].to_string();
-    let _receiver = scene.home.start(&["recv", "in", "--delete", "--bind", &address]);
-    let send = ["send", "--delete", "site/css", &address];
-    assert_eq!(scene.warnings(&send), [""; 0]);
-    fs::remove_file(scene.path("site/css/main.css")).unwrap();
-    scene.warns(&send, "has emptied css");
 }
 
 #[test]

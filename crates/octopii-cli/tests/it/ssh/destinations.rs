@@ -12,20 +12,27 @@ const INTRODUCTION: &str = "\
 
 A trailing slash means different things to different tools. This table shows the path of the file
 `a.txt` after a copy over ssh. The source is either that file, or the directory `site` that contains
-it. At the destination, `new` does not exist yet, `dir` is an existing directory with another file
-in it, and `old.txt` is an existing file.
+it. At the destination, `new` and `new.txt` do not exist yet, `dir` is an existing directory with
+another file in it, and `old.txt` is an existing file.
 
 The commands are `octopii send SOURCE web1:DESTINATION`, `octopii get web1:SOURCE DESTINATION`,
 `octopii rsync -a SOURCE web1:DESTINATION`, and `scp -r SOURCE web1:DESTINATION` of OpenSSH 9.2.";
 
 const CONCLUSION: &str = "\
-`send` copies into its destination, so `send site web1:www/site` creates `www/site/site`. Only a
-single file can have its full path as the destination: an existing file, or a path that ends in the
-source's name. To rename the copy, use `--as`.
+`send` copies into its destination, so `send site web1:www/site` creates `www/site/site`. To rename
+the copy, use `--as`. Only a single file can have its full path as the destination: an existing
+file, or a new path that is named like the source. That means the same name, the same extension, or
+the name plus a dot and a suffix, such as `a.txt.bak`. A trailing slash always means a directory.
+
+`get` copies into an existing directory too, unless that is an earlier copy of the source. So
+`get web1:site new` creates `new`, and the same command resumes or updates it later. Octopii
+recognizes the copy by a [record](transfers.md#which-directory-is-updated) on your machine. If the
+name of the directory equals the source's, `--existing replace` updates it without a record:
+`get --existing replace web1:backup/site site` restores `site`. For scripts, `get web1:site new/`
+and `get web1:site --as new` do not depend on what exists.
 
 If the directory in a cell already exists, such as `dir/site`, the copy updates it, and overwrites
-files with the same names. The numbered cells are the exception: `get web1:site dir` updates `dir`
-only if it is empty or an earlier copy of `site`.
+files with the same names.
 
 `--delete` removes files from the directory in which the copy lands. For example,
 `get --delete web1:site/ dir` deletes the other file in `dir`. So try `--dry-run` first.
@@ -33,7 +40,7 @@ only if it is empty or an earlier copy of `site`.
 [Transfers](transfers.md) has the rules for existing files, and for copies without ssh.";
 
 const SOURCES: [&str; 3] = ["a.txt", "site", "site/"];
-const DESTINATIONS: [&str; 5] = ["new", "new/", "dir", "dir/", "old.txt"];
+const DESTINATIONS: [&str; 6] = ["new", "new/", "new.txt", "dir", "dir/", "old.txt"];
 const CONTENT: &str = "the copy";
 
 #[derive(Clone, Copy, PartialEq)]

@@ -49,7 +49,6 @@ fn surprising_arguments_cause_one_warning() {
         ("send login web1: --link-dest monday", "--link-dest has no effect"),
         ("send -a current web1:", "current: a symlink that you name"),
         ("get -a web1:latest", "latest: a symlink that you name"),
-        ("send login web1:login.bak", "the copy is login.bak/login"),
         ("send login web1: --delete", "--delete has no effect"),
     ] {
         scene.warns(&words(line), warning);
@@ -218,61 +217,26 @@ fn the_bar_of_a_verbose_directory_names_its_file_and_rate() {
 }
 
 #[test]
-fn a_directory_without_a_slash_is_named_with_the_way_into_it() {
+fn an_error_of_the_destination_names_its_path() {
     let scene = Scene::new(&["web1"]);
     scene.put("hosts/web1/logs/today", "log");
-    scene.put("Downloads/other", "");
-    scene.put("locked/tmp/other", "");
+    scene.put("Downloads/logs/other", "");
+    scene.put("locked/other", "");
     let address = crate::free_addresses(1)[0].to_string();
     let _share = scene.home.start(&["share", "hosts/web1/logs", "--bind", &address]);
-    let advice =
-        |dir: &str| format!("to fetch into the directory, add a trailing slash, as in {dir}/");
 
     for source in ["web1:logs", &format!("{address}:logs")] {
-        let warnings = scene.warnings(&["get", source, "Downloads"]);
-        assert!(
-            warnings[0].contains(&format!("Downloads (1); {}", advice("Downloads"))),
-            "{warnings:?}"
-        );
-        let skipped = succeeded(&scene.run(&["get", source, "locked/tmp", "--existing", "skip"]));
-        assert!(
-            skipped.contains("skipped: locked/tmp: ") && skipped.contains(&advice("locked/tmp")),
-            "{skipped}"
-        );
+        let skipped = succeeded(&scene.run(&["get", source, "Downloads", "--existing", "skip"]));
+        assert!(skipped.contains("skipped: Downloads/logs: "), "{skipped}");
 
         scene.set_mode("locked", 0o555);
-        let directory = scene.unprivileged(&["get", source, "locked/tmp"]);
-        let file = scene.unprivileged(&["get", &format!("{source}/today"), "locked"]);
+        let directory = scene.unprivileged(&["get", source, "locked"]);
+        let file = scene.unprivileged(&["get", &format!("{source}/today"), "locked/"]);
         scene.set_mode("locked", 0o755);
-        for words in ["locked/tmp: ", "Permission denied", &advice("locked/tmp")] {
+        for words in ["locked: ", "Permission denied"] {
             failed(&directory, 1, words);
         }
         failed(&file, 1, "locked/today: ");
-        assert!(!stderr(&file).contains("slash"), "{file:?}");
-    }
-}
-
-#[test]
-fn the_advice_after_a_numbered_copy_updates_the_directory() {
-    let scene = Scene::new(&["web1"]);
-    scene.put("hosts/web1/logs/today", "new");
-    let address = crate::free_addresses(1)[0].to_string();
-    let _share = scene.home.start(&["share", "hosts/web1/logs", "--bind", &address]);
-
-    scene.put("real/other", "");
-    symlink("real", scene.path("link")).unwrap();
-
-    for (source, dir) in
-        [("web1:logs", "mine"), ("web1:logs", "link"), (&format!("{address}:logs"), "below/mine")]
-    {
-        let file = format!("{dir}/today");
-        scene.put(&file, "earlier");
-        let warnings = scene.warnings(&["get", "--existing", "replace", source, dir]);
-        let (_, destination) = warnings[0].split_once("use this destination: ").unwrap();
-
-        succeeded(&scene.line(&format!("get --existing replace {source} {destination}")));
-
-        assert_eq!(fs::read_to_string(scene.path(&file)).unwrap(), "new");
     }
 }
 

@@ -329,7 +329,7 @@ impl Machines {
         macro_rules! with_options {
             ($transfer:expr) => {{
                 let it = $transfer.retries(options.retries).compress(options.compress.then_some(1));
-                let it = if options.delete { it.delete() } else { it };
+                let it = if options.delete { it.delete().force() } else { it };
                 let it = if options.archive { it.archive() } else { it };
                 let it = if options.checksum { it.checksum() } else { it };
                 let it = if options.strict { it.strict() } else { it };
@@ -343,7 +343,7 @@ impl Machines {
                 let fetch = receiver
                     .fetch(sender.local_addr(), "tree", "/copy/")
                     .existing(Existing::Replace);
-                let fetched = with_options!(fetch.force()).await.map_err(|e| e.to_string())?;
+                let fetched = with_options!(fetch).await.map_err(|e| e.to_string())?;
                 Ok((fetched.tree, fetched.resumed == fetched.bytes))
             } else {
                 let push =

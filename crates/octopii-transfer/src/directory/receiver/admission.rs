@@ -23,7 +23,7 @@ use super::incoming_files::{ProgressObserver, TreeSession, TreeSessionGuard, Ver
 use super::policy::{TreeOffer, TreePolicy};
 use super::publisher::Publisher;
 use super::session::{AcceptedTree, receive};
-use super::target_dir::TargetDir;
+use super::target_dir::{TargetDir, confirm_earlier_copy};
 use crate::directory::IncomingTrees;
 use crate::directory::messages::{finish, read_opening};
 use crate::directory::protocol::chunk::PACKS_AT_ONCE;
@@ -121,7 +121,7 @@ async fn admit(
 
     let (mut grant, is_fresh) = ask_policy(&shared, &policy, &offer, connection).await?;
     open.max_delete = open.max_delete.into_iter().chain(grant.terms.max_delete).min();
-    let claim = WriteRequest {
+    let mut claim = WriteRequest {
         transfer: id,
         source: open.source,
         origin: open.origin.unwrap_or_default(),
@@ -131,7 +131,16 @@ async fn admit(
         is_fresh,
         is_own_user: shared.has_one_user.load(Ordering::Relaxed),
         uses_empty: grant.terms.uses_empty_directory,
+        needs_exact_name: grant.terms.needs_exact_name,
     };
+    if let Some(candidate) = grant.terms.earlier_copy.take() {
+        let service = Arc::clone(&shared);
+        let checking = move || confirm_earlier_copy(&service, candidate, &claim);
+        if let Some(copy) = shared.executor.blocking(checking).await.map_err(|e| e.to_peer())? {
+            grant.to = TreeDestination { mode_mask: grant.to.mode_mask, ..copy };
+            claim.needs_exact_name = true;
+        }
+    }
 
     for dir in std::mem::take(&mut open.link_dest) {
         let admitted = if grant.terms.allows_any_link_dest {

@@ -418,7 +418,7 @@ impl PolicyGrant {
             LinkDestSnapshots::open(&*service.vfs, &own, &self.terms.link_dest);
         snapshots.known_digests = Arc::clone(&self.terms.known_digests);
         if let Some(dir) = self.missing_snapshot.as_deref().or(unreadable).map(display_path) {
-            let advice = "give its path relative to the new copy, as in ../yesterday";
+            let advice = "give its path relative to the destination, as in ../yesterday";
             root.warnings.advise(format!(
                 "--link-dest {dir} is not a readable directory, so nothing is linked from it; \
                  {advice}"

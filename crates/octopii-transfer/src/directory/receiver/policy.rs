@@ -63,6 +63,12 @@ pub struct TreeTerms {
     pub refuses_archive: bool,
     /// Whether an empty directory with the name is used under every [`Existing`]. Default: no.
     pub uses_empty_directory: bool,
+    /// Whether the transfer fails if the name is taken, instead of getting a numeric suffix.
+    #[doc(hidden)]
+    pub needs_exact_name: bool,
+    /// Replaces the destination, if this directory is recorded as a copy of the same source.
+    #[doc(hidden)]
+    pub earlier_copy: Option<TreeDestination>,
     /// Whether the policy also gets the entries and the result of a dry run. Default: no.
     pub reports_dry_run: bool,
     /// Older copies to link from, at any path; see

@@ -5,6 +5,7 @@
 //!
 //! The lock is on the directory itself. It excludes other users too, and leaves no file.
 
+mod earlier_copy;
 mod opening;
 
 use std::ffi::OsStr;
@@ -16,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_vfs::{Attributes, DirHandle, LockGuard};
 
+pub(super) use self::earlier_copy::confirm_earlier_copy;
 use super::hidden_files::owner::OwnerRecord;
 use super::hidden_files::owner_store::OwnerRecordStore;
 use super::hidden_files::probe::FileSystemProbe;

@@ -21,6 +21,15 @@ pub(crate) fn unreadable(error: &io::Error) -> EntryError {
     EntryError::new(reason, format!("cannot be read: {error}"))
 }
 
+/// Failure of a mount point without its disk.
+pub(crate) fn missing_disk() -> EntryError {
+    EntryError::new(
+        FailureReason::Unreadable,
+        "its disk is not mounted, so the copy keeps the disk's files: mount the disk, or delete \
+         them from the copy yourself",
+    )
+}
+
 /// Failure of a file that differs from the manifest.
 pub(crate) fn changed() -> EntryError {
     EntryError::new(

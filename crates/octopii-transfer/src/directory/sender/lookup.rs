@@ -5,14 +5,14 @@
 //!
 //! In any doubt, the sender lists the name as omitted, which protects the copy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use octopii_vfs::{Attributes, DirHandle, EntryKind};
+use octopii_vfs::{Attributes, DirHandle, EntryKind, Vfs};
 
-use super::entry_errors::unreadable;
+use super::entry_errors::{missing_disk, unreadable};
 use super::followed_links::BrokenLink;
 use super::view_error::ViewError;
 use super::visited::VisitedEntries;
@@ -71,6 +71,55 @@ pub(super) fn look_up(
         }));
     }
     answers
+}
+
+/// Gives a reason to stay to each path that is absent only because a disk is missing. Returns one
+/// failure for each such disk. Blocks.
+pub(super) fn spare_missing_disks(
+    vfs: &dyn Vfs,
+    source: &Path,
+    plan: &TransferPlan,
+    paths: &[PathBuf],
+    reasons: &mut [Option<EntryError>],
+) -> Vec<(PathBuf, EntryError)> {
+    let (mut points, failure) = match plan.missing_disks.find(vfs, source) {
+        Ok(points) => (points, missing_disk()),
+        // Any disk can be missing then.
+        Err(error) => (vec![PathBuf::new()], unreadable(&error)),
+    };
+    let exclude = &plan.exclude;
+    points.retain(|point| {
+        !point.ancestors().any(|dir| dir != Path::new("") && exclude.matches(dir, true))
+    });
+
+    let mut failures = BTreeMap::new();
+    for (path, reason) in paths.iter().zip(reasons) {
+        // A desktop removes the mount point together with the disk.
+        let holds = |point: &&PathBuf| path.starts_with(point) || point.starts_with(path);
+        let Some(point) = points.iter().find(holds) else { continue };
+        let is_excluded = exclude.matches(path, false) && exclude.matches(path, true);
+        if reason.is_none() && !is_excluded {
+            *reason = Some(EntryError::new(failure.reason, ""));
+            failures.insert(point.clone(), failure.clone());
+        }
+    }
+    failures.into_iter().collect()
+}
+
+/// Returns whether a walk would list no entry at all. Blocks.
+pub(super) fn is_empty(root: &DirHandle, plan: &TransferPlan) -> bool {
+    // The walk reports the error, and then removes nothing.
+    let Ok(mut names) = root.list(Path::new("")) else { return false };
+    let exclude = &plan.exclude;
+    let is_partial = plan.changed.as_ref().is_some_and(|dirs| !dirs.is_all());
+    !names.any(|name| {
+        let path = Path::new(&name);
+        // A watch must not search the whole source after each change.
+        let is_unsearched = is_partial
+            && exclude.is_searched(path)
+            && root.attributes(path).is_ok_and(|found| found.kind == EntryKind::Directory);
+        is_unsearched || !matches!(find(root, exclude, path, &|| true), Ok(None))
+    })
 }
 
 fn is_own(path: &Path) -> bool {

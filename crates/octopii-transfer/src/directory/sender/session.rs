@@ -26,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 use self::capabilities::TreeCapabilities;
 use self::files::FileSender;
 use super::TreeSender;
-use super::lookup::look_up;
+use super::lookup::{look_up, spare_missing_disks};
 use super::visited::VisitedEntries;
 use super::walk::{ListedEntry, SourceWalk};
 use crate::directory::messages::{
@@ -263,7 +263,7 @@ impl TreeSender {
             origin: Some(self.source_id.origin),
             checksum: walk.checksum,
             delete: self.plan.delete,
-            max_delete: self.max_delete,
+            max_delete: if self.spares_copy { Some(0) } else { self.max_delete },
             dry_run: self.plan.dry_run,
             compressed: self.plan.compress.is_some(),
             is_extended: walk.is_extended,
@@ -365,12 +365,19 @@ impl TreeSender {
     /// Answers which of the paths that the receiver would remove are absent from the source.
     /// Reports the others.
     async fn confirm_absence(&self, paths: Vec<PathBuf>, visited: Arc<VisitedEntries>) -> Bytes {
-        let root = Arc::clone(&self.source.root);
+        let source = Arc::clone(&self.source);
+        let vfs = Arc::clone(&self.shared.vfs);
         let plan = Arc::clone(&self.plan);
         let _working = self.activity.working();
         let activity = Arc::clone(&self.activity);
-        let looking = move || (look_up(&root, &plan, &paths, &visited, &|| activity.work()), paths);
-        let (reasons, paths) = self.shared.executor.blocking(looking).await;
+        let looking = move || {
+            let mut reasons = look_up(&source.root, &plan, &paths, &visited, &|| activity.work());
+            // Last, so that it also sees a disk that has gone during the lookups.
+            let disks = spare_missing_disks(&*vfs, &source.path, &plan, &paths, &mut reasons);
+            (reasons, disks, paths)
+        };
+        let (reasons, disks, paths) = self.shared.executor.blocking(looking).await;
+        self.settle_unlisted(disks);
         let answers: Vec<_> = reasons.iter().map(Option::is_none).collect();
         let kept = paths.into_iter().zip(reasons).filter_map(|(path, why)| Some((path, why?)));
         self.settle_unlisted(kept.filter(|(_, why)| !why.message.is_empty()).collect());

@@ -44,7 +44,7 @@ async fn deepest_directory_is_sent_and_removed() {
         assert!(read == *content);
     }
     std::fs::remove_dir_all(a.tree().join("d".repeat(15))).unwrap();
-    let report = a.transfer.send_tree(b.addr(), a.tree(), options()).await.unwrap();
+    let report = a.send_plan(&b, |plan| plan.set_delete(true).set_force(true)).await.unwrap();
     assert_eq!((report.removed, report.failed, names(&b.inbox().join("tree"))), (258, 0, vec![]));
 }
 

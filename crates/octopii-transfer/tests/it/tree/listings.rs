@@ -117,10 +117,11 @@ async fn changed_picture_needs_no_search_of_other_directories() {
         put(&a.tree(), "d/m/2.jpg", b"");
         listings.store(0, Ordering::Relaxed);
         let report = a.transfer.send_tree(b.addr(), a.tree(), options.clone()).await.unwrap();
-        // The search lists `d` and `d/m`. The walk lists these and the root.
+        // The search lists `d` and `d/m`. The walk lists these and the root, which is also checked
+        // for an empty source.
         assert_eq!(
             (counts(&report), report.removed, listings.load(Ordering::Relaxed)),
-            ((1, 1, 3, 0), 0, 5)
+            ((1, 1, 3, 0), 0, 5 + usize::from(delete))
         );
         // Only unchanged directories have pictures now, and those must stay.
         fs::remove_dir_all(a.tree().join("d/m")).unwrap();
@@ -153,10 +154,10 @@ async fn change_without_a_picture_needs_no_search_below_it() {
         listings.store(0, Ordering::Relaxed);
         let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
         // The search and the walk list the two directories and the new ones. The walk also lists
-        // the root.
+        // the root, and so does the check for an empty source.
         assert_eq!(
             (counts(&report), report.removed, listings.load(Ordering::Relaxed)),
-            ((0, 0, 2, 0), 0, 9)
+            ((0, 0, 2, 0), 0, 9 + usize::from(delete))
         );
         assert_eq!([names(&copy), names(&copy.join("mixed"))], [["mixed"], ["0"]]);
         assert_eq!(copy.join("mixed").metadata().unwrap().permissions().mode() & 0o777, 0o710);

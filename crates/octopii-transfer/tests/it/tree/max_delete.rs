@@ -31,6 +31,7 @@ async fn send(
 async fn nodes(vfs: &RecordingVfs, extra: &[&str]) -> (Node, Node) {
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
     b.open_trees(|inbox| inbox.delete(true));
+    put(&a.tree(), "kept", b"");
     send(&a, b.addr(), 0, false).await.unwrap();
     extra.iter().for_each(|path| put(&b.inbox().join("tree"), path, b""));
     (a, b)
@@ -47,11 +48,11 @@ async fn nothing_is_removed_over_the_limit() {
         let is_limit = matches!(&error, TransferError::PeerFailed { refusal, .. } if refusal.code == FailureCode::TooLarge);
         assert!(is_limit, "{error}");
     }
-    assert_eq!(names(&tree), ["a", "d", "logs", "new"]);
+    assert_eq!(names(&tree), ["a", "d", "kept", "logs", "new"]);
     assert_eq!(names(&tree.join("d")), ["1", "2"]);
     let report = send(&a, b.addr(), 4, false).await.unwrap();
     assert_eq!((report.removed, report.failed), (4, 0));
-    assert_eq!(names(&tree), ["logs", "new"]);
+    assert_eq!(names(&tree), ["kept", "logs", "new"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -74,6 +75,7 @@ async fn limit_holds_if_entries_appear_after_the_count() {
 #[simulated]
 async fn older_receiver_refuses_the_limit() {
     let (a, old) = (Node::new(1), endpoint(2));
+    put(&a.tree(), "f", b"");
     let mut acceptor = old.acceptor(StreamKind::Tree).unwrap();
     let refusing = async {
         // The first offer also has the origin.

@@ -187,6 +187,7 @@ async fn record_of_6830065_matches_and_moves_into_the_state() {
     let (a, state) =
         (Node::on(operators_endpoint(1), RealVfs::shared(), quick()), tempfile::tempdir().unwrap());
     let b = with_state(2, RealVfs::shared(), state.path());
+    put(&a.tree(), "new", b"");
     put(&b.inbox(), "tree/a", b"a");
     let found = fs::metadata(b.inbox().join("tree")).unwrap();
     let created = found.created().unwrap().duration_since(UNIX_EPOCH).unwrap();
@@ -207,7 +208,7 @@ async fn record_of_6830065_matches_and_moves_into_the_state() {
     put(&beside(&b), "owner", &record);
     assert_eq!(send().await.unwrap().removed, 1);
     assert_eq!(names(&b.inbox()), ["tree"]);
-    assert_eq!(counts(&send().await.unwrap()), (0, 0, 1, 0));
+    assert_eq!(counts(&send().await.unwrap()), (0, 1, 1, 0));
 }
 
 /// Receivers of 6830065 have recorded these digests.

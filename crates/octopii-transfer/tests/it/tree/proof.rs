@@ -150,7 +150,8 @@ async fn directory_that_only_its_listing_cannot_find_fails() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::with(1, vfs.shared(), quick()), Node::new(2));
     let copy = mirrored(&a, &b, &["odd/photo"]).await;
-    vfs.fail(Op::TreeList, 1, 1, io::ErrorKind::NotFound);
+    // The root is listed twice, first to see whether it is empty.
+    vfs.fail(Op::TreeList, 2, 1, io::ErrorKind::NotFound);
     let report = send(&a, &b).await;
     assert_eq!(
         (failures(&report), report.omitted),

@@ -220,6 +220,7 @@ async fn failed_removals_are_reported() {
     b.open_trees(|inbox| inbox.delete(true));
     put(&a.tree(), "d/f", b"");
     put(&a.tree(), "e/f", b"");
+    put(&a.tree(), "kept", b"");
     send(&a, &b).await.unwrap();
     fs::remove_dir_all(a.tree().join("d")).unwrap();
     fs::remove_dir_all(a.tree().join("e")).unwrap();

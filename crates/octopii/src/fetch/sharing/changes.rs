@@ -10,6 +10,7 @@ use futures_util::stream::unfold;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::SharedDir;
 use octopii_transport::Executor;
+use octopii_vfs::internal::MountHistory;
 use octopii_vfs::{ChangedDirs, EntryKind, Vfs};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -39,6 +40,7 @@ struct WatchedShareDir {
 pub(super) async fn watch(
     executor: Executor,
     vfs: Arc<dyn Vfs>,
+    mounts: Arc<MountHistory>,
     share: Share,
     below: PathBuf,
     request: WatchRequest,
@@ -48,7 +50,8 @@ pub(super) async fn watch(
     let watched = Arc::new(WatchedShareDir { vfs, share, below, requested: request.path });
     let opening = Arc::clone(&watched);
     let (path, id) = executor.blocking(move || opening.locate()).await?;
-    let dir = Arc::new(WatchedDir::new(path, exclude, watched.share.copy_links, executor.clone()));
+    let links = watched.share.copy_links;
+    let dir = Arc::new(WatchedDir::new(path, mounts, exclude, links, executor.clone()));
     let unsent = Arc::<UnsentChanges>::default();
     let source = Arc::clone(&dir);
     let collected = [Arc::clone(&unsent)];

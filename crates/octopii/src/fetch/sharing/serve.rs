@@ -10,13 +10,14 @@ use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::{iter, unfold};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use octopii_rpc::{Code, Context, Status};
-use octopii_transfer::internal::CopyLinks;
+use octopii_transfer::internal::{CopyLinks, MissingDisks};
 use octopii_transfer::{
     ChunkSource, Digest, FailureCode, Refusal, SharedDir, Source, Transfer, TransferError,
     TransferPlan, encode_name,
 };
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{Endpoint, Executor, PeerIdentity, Right};
+use octopii_vfs::internal::MountHistory;
 use octopii_vfs::{Attributes, EntryKind, OpenMode, Timestamp, Vfs};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -62,6 +63,8 @@ pub(crate) struct ShareServer {
     vfs: Arc<dyn Vfs>,
     shares: Shares,
     digests: ShareDigestCache,
+    /// The mounts that watches have seen. It outlives their calls, which each interruption ends.
+    mounts: Arc<MountHistory>,
     pub(crate) fetches: RequestSlots,
     /// Each search of all files takes a thread, and the memory for the names in a directory.
     searches: RequestSlots,
@@ -86,6 +89,7 @@ pub(crate) fn register(
         vfs: Arc::clone(vfs),
         shares,
         digests: ShareDigestCache::default(),
+        mounts: Arc::default(),
         fetches: RequestSlots::new(endpoint.monitor()),
         searches: RequestSlots::new(endpoint.monitor()),
         glances: RequestSlots::new(endpoint.monitor()),
@@ -130,7 +134,8 @@ pub(crate) fn register(
                 let slot = server.watches.acquire(context.peer.node_id).await?;
                 let executor = server.executor_for(&slot);
                 let vfs = Arc::clone(&server.vfs);
-                changes::watch(executor, vfs, share, below, request, slot).await
+                let mounts = Arc::clone(&server.mounts);
+                changes::watch(executor, vfs, mounts, share, below, request, slot).await
             }
         },
     );
@@ -275,6 +280,10 @@ impl ShareServer {
             .set_retries(RETRIES)
             .set_allow_changing(method == PULL_CHANGING)
             .set_all_sources(all_sources);
+        let is_for_watch = plan.changed().is_some();
+        if is_for_watch {
+            plan.set_missing_disks(MissingDisks::Seen(Arc::clone(&self.mounts)));
+        }
         plan.set_compress(request.compress.map(|level| level.min(MAX_LEVEL)));
         // The caller chooses the name. This one also stands for `/`, and hides the target of a
         // link.

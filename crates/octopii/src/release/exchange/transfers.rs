@@ -91,6 +91,7 @@ pub(crate) fn plan_for(label: Bytes, mut plan: TransferPlan) -> TransferPlan {
     plan.set_purpose(RELEASE.to_owned()).set_meta(label).set_name(Some("version".to_owned()));
     plan.set_links(true)
         .set_delete(true)
+        .set_force(true)
         .set_only_directory(true)
         .set_source_id(Some(RELEASE.to_owned()));
     plan

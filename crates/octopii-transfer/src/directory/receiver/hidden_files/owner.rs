@@ -66,6 +66,8 @@ pub(crate) struct WriteRequest {
     pub(crate) is_own_user: bool,
     /// Whether the receiver's policy treats an empty directory like a missing one.
     pub(crate) uses_empty: bool,
+    /// Whether the directory must not get a numeric suffix.
+    pub(crate) needs_exact_name: bool,
 }
 
 impl OwnerRecord {

@@ -63,6 +63,23 @@ pub fn open_snapshot(vfs: &dyn Vfs, own: &Path, typed: &Path) -> io::Result<(Pat
     vfs.open_dir(&real).map(|dir| (real, dir))
 }
 
+/// Opens the older snapshot that `typed` means to a user of rsync: the directory with the name of
+/// the new copy `own`, inside `typed`. A relative path begins at the destination, which contains
+/// `own`. Blocks.
+fn open_namesake(vfs: &dyn Vfs, own: &Path, typed: &Path) -> Option<(PathBuf, DirHandle)> {
+    let name = own.file_name()?;
+    if typed.file_name() == Some(name) {
+        return None;
+    }
+    let (above, dir) = open_snapshot(vfs, own.parent()?, typed).ok()?;
+    // A sender can have put a symlink there.
+    if dir.attributes(name.as_ref()).ok()?.kind != EntryKind::Directory {
+        return None;
+    }
+    let real = above.join(name);
+    vfs.open_dir(&real).ok().map(|dir| (real, dir))
+}
+
 /// Returns an absolute path as a path in the directory `/`.
 pub(crate) fn below_top(path: &Path) -> &Path {
     path.strip_prefix("/").unwrap_or(path)
@@ -88,12 +105,15 @@ impl LinkDestSnapshots {
         };
         let mut unreadable = None;
         for typed in typed {
-            match open_snapshot(vfs, own, typed) {
-                Ok((real, dir)) => {
-                    snapshots.dirs.push(real);
-                    snapshots.first.get_or_insert(dir);
-                }
-                Err(_) => unreadable = unreadable.or(Some(typed.as_path())),
+            let copy = open_snapshot(vfs, own, typed).ok();
+            let namesake = open_namesake(vfs, own, typed);
+            if copy.is_none() && namesake.is_none() {
+                unreadable = unreadable.or(Some(typed.as_path()));
+            }
+            // An absolute path can have both meanings. The files then show which one applies.
+            for (real, dir) in copy.into_iter().chain(namesake) {
+                snapshots.dirs.push(real);
+                snapshots.first.get_or_insert(dir);
             }
         }
         if !snapshots.dirs.is_empty() {
@@ -119,7 +139,7 @@ impl LinkDestSnapshots {
             warnings.advise(format!(
                 "--link-dest links nothing, because no file in {name} has the same path, content \
                  and metadata as a source file: if you expected unchanged files, check that \
-                 --link-dest points to the older copy itself, not the directory above it"
+                 --link-dest names the older backup, as in ../yesterday"
             ));
         }
     }

@@ -142,6 +142,9 @@ impl TargetDirOpener<'_> {
                     }
                     return Ok(root);
                 }
+                WriteAccess::Denied(why) if claim.needs_exact_name => {
+                    return Err(not_mirrored(&to.name, why));
+                }
                 WriteAccess::Denied(why) => mismatch = mismatch.or(Some(why)),
             }
         }
@@ -161,7 +164,8 @@ impl TargetDirOpener<'_> {
         let Self { shared, claim, base, real_path, .. } = self;
         let state_dir = shared.options.state_dir.as_deref();
         let mut record = OwnerRecordStore::new(&shared.vfs, state_dir, base, real_path, path);
-        record.notes_unfinished = claim.is_own_user && self.to.existing != Existing::Replace;
+        let needs_record = self.to.existing != Existing::Replace || claim.needs_exact_name;
+        record.notes_unfinished = claim.is_own_user && needs_record;
 
         let found = self.inspect(path)?;
         match found {
