@@ -200,14 +200,14 @@ def test_warnings_and_omitted_entries_are_logged(cluster, caplog, send):
     for number in range(23):
         Path(f"site/link{number:02}").symlink_to(f"../{ODD}")
     peer = cluster.addresses[0]
-    [receipt] = send("site", peer, options=["--no-resume"])
+    [receipt] = send("site", peer, options=["--no-resume", "--no-links"])
     assert {(record.name, record.levelname) for record in caplog.records} == {
         ("octopii", "WARNING")
     }
     assert "--no-resume has no effect on a directory" in caplog.messages
     named = [message for message in caplog.messages if f"omitted '{receipt.path}/link" in message]
     assert len(named) == 20
-    assert "--copy-unsafe-links" in named[0]
+    assert "a symbolic link" in named[0]
     assert f"{peer}: omitted 3 more entries of '{receipt.path}'" in caplog.messages
 
 

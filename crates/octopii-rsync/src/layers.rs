@@ -28,8 +28,9 @@ use self::redirect::StagingRedirect;
 use self::sparse::SparseLayer;
 use super::change::ChangeCallback;
 use super::options::Options;
+use octopii::internal::is_own_name;
 
-/// Start of the names that are neither sent, backed up nor removed.
+/// Start of the names of Octopii's own files, which are neither sent, backed up nor removed.
 const HIDDEN: &str = ".octopii-";
 
 /// The layers of one attempt. All methods block.
@@ -142,7 +143,7 @@ impl DestinationLayers {
 }
 
 fn is_hidden(path: &Path) -> bool {
-    path.file_name().is_some_and(|name| name.as_bytes().starts_with(HIDDEN.as_bytes()))
+    path.file_name().is_some_and(|name| is_own_name(name.as_bytes()))
 }
 
 #[cfg(test)]

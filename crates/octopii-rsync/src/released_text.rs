@@ -3,7 +3,7 @@
 //!
 //! Senders and receivers of directories report these causes only as text.
 
-use octopii::internal::{MIXED, OWN_COPY, RESERVED};
+use octopii::internal::{MIXED, OWN_COPY};
 
 /// The error of the operating system behind a message.
 pub(crate) enum SystemError<'a> {
@@ -26,9 +26,9 @@ pub(crate) fn is_mixed_copy(message: &str) -> bool {
     message.ends_with(MIXED)
 }
 
-/// Returns whether an entry was left out, because it is the destination or has a reserved name.
+/// Returns whether an entry was left out, because it is the destination.
 pub(crate) fn is_left_out(message: &str) -> bool {
-    message.starts_with(OWN_COPY) || message.starts_with(RESERVED)
+    message.starts_with(OWN_COPY)
 }
 
 /// Removes the advice of `send` to add `--allow-changing`, which is always on here.

@@ -234,7 +234,7 @@ impl VfsDir for SourceView {
 
     fn list(&self, path: &Path) -> io::Result<Names> {
         let Some((new, _)) = self.renamed.get() else {
-            return self.tree.list(path).map(|names| self.tree.fail_reserved(path, names));
+            return self.tree.list(path);
         };
         Ok((path == Path::new("")).then(|| new.clone()).into_iter().collect())
     }

@@ -73,6 +73,7 @@ impl PeerAnswer {
             return Self::File(result);
         }
         let not_a_directory = || SourceError::NotADirectory(item.path.clone()).into();
+        let result = result.or_else(TransferError::into_receipt);
         Self::Directory(result.and_then(|receipt| receipt.tree.ok_or_else(not_a_directory)))
     }
 

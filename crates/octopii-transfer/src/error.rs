@@ -10,6 +10,7 @@ use std::time::Duration;
 use octopii_transport::{AcceptorTaken, ConnectError, StreamError};
 use rustix::io::Errno;
 
+use crate::TreeReport;
 use crate::released_text::{CHECK_SUPPORT, GIVE_ACCESS, is_refused_by_disk};
 
 /// Error of [`Transfer::start`](crate::Transfer::start).
@@ -194,6 +195,10 @@ pub enum TransferError {
         /// Names the limit, and how to raise it.
         reason: String,
     },
+    /// Entries of a directory have failed. All others are durable at the receiver. Entries that are
+    /// only [omitted](TreeReport::omitted) do not cause this error.
+    #[error("{}", .0.describe_failures())]
+    Incomplete(Box<TreeReport>),
 }
 
 impl TransferError {

@@ -300,6 +300,7 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
             references: true,
             differences: true,
             no_replace: true,
+            source_mode: true,
         }),
         inode: Some(protocol::inode::Inode {
             mode: 0o4755,

@@ -3,7 +3,6 @@
 
 pub use crate::directory::fanout::WORTH_A_CHUNK;
 pub use crate::directory::hash::hash_file;
-pub use crate::directory::path::is_users_reserved_name;
 pub use crate::directory::receiver::stored_files::StoredFiles;
 pub use crate::directory::sender::bundle::Bundle;
 pub use crate::directory::sender::followed_links::{BrokenLink, FollowedLinks, Link};
@@ -12,11 +11,13 @@ pub use crate::fanout::WORTH_A_CHAIN;
 pub use crate::fanout::unfinished::DEFAULT_UNFINISHED_MEMORY;
 pub use crate::plan::copy_links::{CopyLinks, is_unsafe_link};
 pub use crate::plan::missing_disks::MissingDisks;
+pub use crate::plan::precedence::Precedence;
 pub use crate::plan::{BUNDLE, FETCH, RELEASE, SNAPSHOT};
+pub use crate::protocol::name::is_own_name;
+pub use crate::receiver::write::protection::check_replaceable;
 pub use crate::reconnect::Reconnect;
-pub use crate::released_text::{MIXED, OWN_COPY, RESERVED, is_mixed_warning, is_sender_warning};
+pub use crate::released_text::{MIXED, OWN_COPY, is_mixed_warning, is_sender_warning};
 pub use crate::sender::session::retry::Retry;
-pub use crate::warnings::predict_new_owner;
 
 pub mod rules {
     //! Lets `octopii rsync` and releases choose what the receiver of a directory does.

@@ -62,14 +62,17 @@
 //! describe the wire formats and the files.
 
 mod brief_work;
+mod clock;
 mod compat;
 mod digest;
 mod directory;
+mod display;
 mod error;
 mod fanout;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod id;
 #[doc(hidden)]
 pub mod internal;
 mod plan;
@@ -85,6 +88,7 @@ mod shared;
 #[cfg(feature = "rpc")]
 mod status;
 mod tracker;
+mod tree_report;
 mod warnings;
 
 pub use compat::options::{
@@ -100,17 +104,17 @@ pub use directory::{
     ReceivedTree, SharedDir, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy,
     TreeTerms,
 };
+pub use display::{display_path, display_text};
 pub use error::{FailureCode, Refusal, SourceError, StartError, TransferError};
+pub use id::TransferId;
 pub use plan::exclude::{Depth, Exclude};
 pub use plan::existing::Existing;
 pub use plan::progress::{Phase, Progress, ProgressFn, ProgressStream, TreeProgress};
 pub use plan::{INBOX, Topology, TransferPlan};
-pub use protocol::display::{display_path, display_text};
-pub use protocol::id::TransferId;
 pub use protocol::name::check_file_name;
 pub use protocol::name::{decode_name, encode_name};
 pub use protocol::{AckLevel, Acknowledgement, TransferStatus};
-pub use receipt::{EntryError, EntryOutcome, FailedEntry, FailureReason, Receipt, TreeReport};
+pub use receipt::Receipt;
 pub use receiver::pipe::Pipe;
 pub use receiver::policy::inbox::InboxPolicy;
 pub use receiver::policy::{Destination, Location, Offer, ReceivePolicy, ReceivedChunk};
@@ -119,3 +123,4 @@ pub use service::Transfer;
 pub use service::source::Source;
 pub use shared::TransferOptions;
 pub use tracker::{RunningTransfer, TransferStats, TransferTotals};
+pub use tree_report::{EntryError, EntryOutcome, FailedEntry, FailureReason, TreeReport};

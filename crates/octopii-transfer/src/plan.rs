@@ -8,6 +8,7 @@ pub(crate) mod copy_links;
 pub(crate) mod exclude;
 pub(crate) mod existing;
 pub(crate) mod missing_disks;
+pub(crate) mod precedence;
 pub(crate) mod progress;
 
 use std::fmt;
@@ -90,7 +91,7 @@ macro_rules! options {
         /// ```
         /// let mut plan = octopii_transfer::TransferPlan::push();
         /// plan.set_delete(true).set_max_delete(Some(100)).set_retries(5);
-        /// assert!(plan.delete() && !plan.links());
+        /// assert!(plan.delete() && !plan.archive());
         /// ```
         #[derive(Clone)]
         pub struct TransferPlan {
@@ -176,9 +177,12 @@ options! {
     /// sticky bits, extended attributes and ACLs. Some of these need a
     /// [privileged](crate::TreePolicy::is_privileged) receiver. Default: no.
     archive() set_archive: bool = false;
+    /// Whether existing files and directories get the mode of their source. Default: their group
+    /// and other users gain no permission, except to execute a file that they can read.
+    source_modes() set_source_modes: bool = false;
 
-    /// Whether files of a directory are compared by their SHA-256 instead of their size and
-    /// modification time. Default: no.
+    /// Whether all files of a directory are compared by their SHA-256. Default: only those that can
+    /// have changed without a new size or modification time.
     checksum() set_checksum: bool = false;
     /// Whether the receiver removes everything from its directory that the source does not have.
     /// The receiver's policy must allow this. The receiver removes files last, and keeps its
@@ -192,9 +196,14 @@ options! {
     /// Whether the transfer only reports what it would store and remove. A push of anything but a
     /// directory then fails. Default: no.
     dry_run() set_dry_run: bool = false;
-    /// Whether to keep the symbolic links that cannot point outside the directory. Default: only in
-    /// a fetch.
-    links() set_links: bool = false;
+    /// Whether to keep the symbolic links that cannot point outside the directory. Any other
+    /// symlink then fails. Without this option, all symlinks are omitted. Default: yes.
+    links() set_links: bool = true;
+    /// Whether the user has asked for symbolic links by name. A push then sends them with any
+    /// target, which needs a [privileged](crate::TreePolicy::is_privileged) receiver. With
+    /// [`delete`](Self::delete), a symlink can replace a file, or a directory with content.
+    /// Default: no.
+    explicit_links() set_explicit_links: bool = false;
     /// Whether the first unreadable entry of a directory aborts the transfer. Default: the entry is
     /// only reported.
     ///
@@ -283,10 +292,9 @@ impl TransferPlan {
     /// networks get higher levels, up to 9.
     pub const COMPRESS_AUTO: i32 = AUTOMATIC;
 
-    /// Returns the defaults for fetching from a peer. They differ from those of a push in
-    /// [`links`](Self::links).
+    /// Returns the defaults for fetching from a peer. They are those of a push.
     pub fn fetch() -> Self {
-        Self { links: true, ..Self::push() }
+        Self::push()
     }
 
     /// Treatment of an existing file or directory with the name of the new one. Only for a fetch:

@@ -9,9 +9,7 @@
 
 pub(crate) mod abort;
 pub(crate) mod blocks;
-pub(crate) mod display;
 pub(crate) mod framing;
-pub(crate) mod id;
 pub(crate) mod inode;
 pub(crate) mod name;
 pub(crate) mod offer;

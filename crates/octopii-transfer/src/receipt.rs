@@ -1,12 +1,9 @@
 //! Results of successful transfers.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::protocol::display::display_path;
-use crate::released_text::{is_policy_warning, is_refused_by_disk, is_sender_warning};
-use crate::{AckLevel, Digest, TransferId};
+use crate::{AckLevel, Digest, FailedEntry, TransferError, TransferId, TreeReport};
 
 /// Result of a successful transfer of a file, a directory or memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,7 +37,7 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// Returns the entries of a directory that failed, up to [`TreeReport::MAX_LISTED`], and its
+    /// Returns the omitted entries of a directory, up to [`TreeReport::MAX_LISTED`], and its
     /// [warnings](TreeReport::warnings). Empty for files and memory.
     pub fn failures(&self) -> &[FailedEntry] {
         self.tree.as_ref().map_or(&[], |tree| &tree.failures)
@@ -68,262 +65,13 @@ impl From<TreeReport> for Receipt {
     }
 }
 
-/// Result of a directory transfer. Counts all entries, and lists failed ones up to
-/// [`TreeReport::MAX_LISTED`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TreeReport {
-    /// Id of the transfer.
-    pub id: TransferId,
-    /// Name of the directory at the receiver. It has a numeric suffix if the proposed name was not
-    /// available.
-    pub name: PathBuf,
-    /// Number of transferred files and symlinks. All of them are durable.
-    pub stored: u64,
-    /// Total size of these files, in bytes.
-    pub stored_bytes: u64,
-    /// Part of `stored_bytes` that an interrupted transfer had already sent. Only known to the
-    /// sender.
-    pub resumed_bytes: u64,
-    /// Content bytes that this node has sent in all attempts, possibly compressed. A receiver
-    /// reports 0. A fetch reports the count of the sender, or `stored_bytes` if it gets none.
-    ///
-    /// For small files that several peers receive together, it includes about 45 bytes per file.
-    pub sent_bytes: u64,
-    /// Number of files and symlinks that the receiver already had.
-    pub unchanged: u64,
-    /// Number of retries after an interruption, without those for a busy receiver. Only known to
-    /// the sender.
-    ///
-    /// All other counts are those of the last attempt, except `sent_bytes`, `stored_before`,
-    /// `stored_bytes_before` and `removed_before`.
-    pub retries: u32,
-    /// Number of files and symlinks that earlier attempts have stored, as far as the sender knows.
-    /// The last attempt normally counts them as unchanged. Only known to the sender.
-    pub stored_before: u64,
-    /// Total size of these files, in bytes.
-    pub stored_bytes_before: u64,
-    /// Number of entries that earlier attempts have removed. Only known to the sender.
-    pub removed_before: u64,
-    /// Number of directories, including the root.
-    pub directories: u64,
-    /// Number of files, symlinks and directories that were removed because the source does not have
-    /// them; see [`TransferPlan::delete`](crate::TransferPlan::delete).
-    pub removed: u64,
-    /// Number of entries that failed on either side, including failed removals.
-    pub failed: u64,
-    /// Part of `failed` that the sender omitted: symbolic links, devices, pipes and sockets by its
-    /// options, and entries that vanished during the transfer. Only known to the sender.
-    pub omitted: u64,
-    /// Failed entries, sorted by path. The list is limited by [`TreeReport::MAX_LISTED`] and
-    /// [`TreeReport::MAX_LISTED_BYTES`].
-    ///
-    /// The [warnings](TreeReport::warnings) follow them.
-    pub failures: Vec<FailedEntry>,
-    /// SHA-256 of the manifest. It covers the name, type, size, mode and time of every entry in
-    /// order. If checksums are compared, it also covers the digests of all files.
-    pub manifest: Digest,
-    /// Time from the call to the last acknowledgement.
-    pub duration: Duration,
-}
-
-impl TreeReport {
-    /// Maximum number of failed entries in the list. [`TreeReport::failed`] counts all of them.
-    pub const MAX_LISTED: usize = 10_000;
-    /// Maximum total length of the paths and reasons in the list, in bytes.
-    pub const MAX_LISTED_BYTES: usize = 8 << 20;
-
-    /// Returns whether the receiver has everything from the source.
-    pub fn is_complete(&self) -> bool {
-        self.failed == 0
-    }
-
-    /// Returns the attributes that the receiver could not set, such as modes on a file system
-    /// without them. The content of these entries has arrived, so they do not count as
-    /// [`failed`](Self::failed).
-    ///
-    /// Each warning has one cause, the path of its first entry, and the number of further entries
-    /// in its message.
-    pub fn warnings(&self) -> impl Iterator<Item = &FailedEntry> {
-        self.failures.iter().filter(|entry| entry.error.reason == FailureReason::Attributes)
-    }
-
-    /// Returns the listed [`failures`](Self::failures) without the warnings.
-    pub fn errors(&self) -> impl Iterator<Item = &FailedEntry> {
-        self.failures.iter().filter(|entry| entry.error.reason != FailureReason::Attributes)
-    }
-}
-
-/// An entry that was not transferred, or not removed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FailedEntry {
-    /// Path inside the directory. It can contain any bytes except NUL; print it with
-    /// [`display_path`](crate::display_path).
-    pub path: PathBuf,
-    /// Error of the entry.
-    pub error: EntryError,
-}
-
-impl fmt::Display for FailedEntry {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path =
-            if self.path.as_os_str().is_empty() { ".".as_ref() } else { self.path.as_path() };
-        write!(f, "{}: {}", display_path(path), self.error)
-    }
-}
-
-/// Reason why an entry was not transferred, or not removed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
-pub enum FailureReason {
-    /// The name contains control characters, or starts like Octopii's own files.
-    BadName,
-    /// The receiver has something with this name that it cannot replace.
-    NameConflict,
-    /// A limit of the receiver is exceeded: depth, number of entries or bytes.
-    Limit,
-    /// The disk of the receiver is full, or the file does not fit on it.
-    StorageFull,
-    /// The receiver could not read or write, or the disk of the sender has reported an input/output
-    /// error.
-    Io,
-    /// The received content differs from the digest of the sender.
-    DigestMismatch,
-    /// The source changed during the transfer.
-    Changed,
-    /// The sender cannot read the entry.
-    Unreadable,
-    /// The entry is a symbolic link. The sender or the receiver does not allow symlinks, or the
-    /// symlink can point outside the directory.
-    Link,
-    /// The entry is a device, a pipe or a socket.
-    UnsupportedType,
-    /// The receiver has refused the directory of this entry.
-    InRefusedDirectory,
-    /// A reason that this version does not know.
-    Other(u16),
-    /// The content has arrived, but the receiver could not set an attribute. Only in
-    /// [warnings](TreeReport::warnings).
-    Attributes,
-    /// The entry was removed from the source after the sender had listed it, or was missing only
-    /// from the listing.
-    Vanished,
-}
-
-impl FailureReason {
-    const KNOWN: [Self; 13] = [
-        Self::BadName,
-        Self::NameConflict,
-        Self::Limit,
-        Self::StorageFull,
-        Self::Io,
-        Self::DigestMismatch,
-        Self::Changed,
-        Self::Unreadable,
-        Self::Link,
-        Self::UnsupportedType,
-        Self::InRefusedDirectory,
-        Self::Attributes,
-        Self::Vanished,
-    ];
-
-    /// Returns the code of the directory format (see `formats/tree.md`).
-    pub fn to_u16(self) -> u16 {
+impl TransferError {
+    /// Returns the receipt of an [`Incomplete`](Self::Incomplete) directory, and any other error
+    /// unchanged. Pass it to [`Result::or_else`] to accept a copy with failed entries.
+    pub fn into_receipt(self) -> Result<Receipt, Self> {
         match self {
-            Self::Other(code) => code,
-            known => Self::KNOWN.iter().position(|k| *k == known).map_or(0, |at| at as u16 + 1),
-        }
-    }
-
-    /// Converts a code of the directory format.
-    pub fn from_u16(code: u16) -> Self {
-        let known = (code as usize).checked_sub(1).and_then(|at| Self::KNOWN.get(at));
-        known.copied().unwrap_or(Self::Other(code))
-    }
-}
-
-impl fmt::Display for FailureReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::BadName => "bad name",
-            Self::NameConflict => "something else has this name",
-            Self::Limit => "limit exceeded",
-            Self::StorageFull => "disk full",
-            Self::Io => "input/output error",
-            Self::DigestMismatch => "digest mismatch",
-            Self::Changed => "changed meanwhile",
-            Self::Unreadable => "unreadable",
-            Self::Link => "symbolic link",
-            Self::UnsupportedType => "not a regular file",
-            Self::InRefusedDirectory => "its directory was refused",
-            Self::Attributes => "attribute not set",
-            Self::Vanished => "vanished",
-            Self::Other(code) => return write!(f, "failure code {code}"),
-        })
-    }
-}
-
-/// Failure of one entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EntryError {
-    /// Reason, for programs.
-    pub reason: FailureReason,
-    /// Description, for people. The format carries at most 160 bytes of it, without control
-    /// characters.
-    pub message: String,
-}
-
-impl EntryError {
-    /// Creates a failure.
-    pub fn new(reason: FailureReason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into() }
-    }
-}
-
-impl fmt::Display for EntryError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The formats have only the code of an I/O error for this, which would blame the disk, and
-        // only one for warnings.
-        let is_warning = is_sender_warning(&self.message) || is_policy_warning(&self.message);
-        if is_refused_by_disk(&self.message) || is_warning {
-            return f.write_str(&self.message);
-        }
-        write!(f, "{} ({})", self.message, self.reason)
-    }
-}
-
-/// Outcome of one entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EntryOutcome {
-    /// The directory exists, with its mode and time.
-    Directory,
-    /// The file or symlink was transferred and is durable.
-    Stored {
-        /// Size in bytes.
-        bytes: u64,
-    },
-    /// The receiver already had the file: its size and time are equal, or its digest if checksums
-    /// are compared.
-    Unchanged,
-    /// Removed at the receiver, because the source does not have it. Unlike other outcomes, it is
-    /// durable only at the end of the transfer.
-    Removed,
-    /// The entry was not transferred, or not removed.
-    Failed(EntryError),
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_reason_survives_the_wire() {
-        for (i, failure) in FailureReason::KNOWN.into_iter().enumerate() {
-            assert_eq!(failure.to_u16() as usize, i + 1, "{failure:?} must stay at its place");
-            assert_eq!(FailureReason::from_u16(failure.to_u16()), failure);
-        }
-        for n in [0, 14, u16::MAX] {
-            assert_eq!(FailureReason::from_u16(n), FailureReason::Other(n));
-            assert_eq!(FailureReason::Other(n).to_u16(), n);
+            Self::Incomplete(report) => Ok(Receipt::from(*report)),
+            other => Err(other),
         }
     }
 }

@@ -12,13 +12,16 @@ pub const MIXED: &str = "changed while it was read, so its copy can mix versions
 /// The warning about a destination inside the source, behind its name.
 pub const OWN_COPY: &str = "is the destination, and is left out of its own copy";
 
-/// The warning about a file of the user whose name begins like Octopii's own, behind its name.
-pub const RESERVED: &str =
-    "is left out, because Octopii reserves names that begin with .octopii-: rename or exclude it";
-
 /// The receiver's warning about an entry that it has kept under the policy `skip`, behind its name.
 pub(crate) const KEPT: &str = "differs from its source in size or time, and was kept, because \
     the receiver skips existing files";
+
+/// The receiver's warning about an edited file that it has set aside, behind the new name.
+pub(crate) const SET_ASIDE: &str =
+    "has the edits that were made at the receiver, and the original name has the sender's version";
+
+/// Part of the failure of a file whose owner or group the receiver cannot keep.
+pub(crate) const LOSES_ACCESS: &str = "would lose access";
 
 /// The receiver's warning about a resumed directory under the policies `skip` and `refuse`.
 pub(crate) const NOT_PRUNED: &str =
@@ -50,12 +53,12 @@ pub fn is_mixed_warning(message: &str) -> bool {
 /// Returns whether the message of an entry is one of the sender's warnings. The formats give them
 /// the code of an attribute that was not set.
 pub fn is_sender_warning(message: &str) -> bool {
-    message == MIXED || message == OWN_COPY || message.starts_with(RESERVED)
+    message == MIXED || message == OWN_COPY
 }
 
 /// Returns whether the message of an entry is a warning about the policy for existing names.
 pub(crate) fn is_policy_warning(message: &str) -> bool {
-    message.starts_with(KEPT) || message == NOT_PRUNED
+    message.starts_with(KEPT) || message.starts_with(SET_ASIDE) || message == NOT_PRUNED
 }
 
 /// Returns whether a large file has failed because a healthy disk refuses it. The sender of a

@@ -245,8 +245,8 @@ impl Transfer {
     /// others.
     ///
     /// After `Ok`, the receiver has the whole chunk with the digest of the receipt, at the level of
-    /// the receipt. For a directory, the receipt lists the entries that have failed, and all others
-    /// are durable. A stream can have only one peer.
+    /// the receipt. A directory with failed entries returns [`TransferError::Incomplete`]. A
+    /// stream can have only one peer.
     ///
     /// Dropping the future cancels all transfers. It can run on any executor.
     pub fn execute(
@@ -281,7 +281,7 @@ impl Transfer {
                 (Ok(ResolvedSource::Directory(dir)), _) if plan.quorum.is_none() => {
                     let peers = peers.into_iter().map(|addr| (addr, plan.clone())).collect();
                     let reports = self.send_directory(dir, peers).await;
-                    return reports.into_iter().map(|report| report.map(Receipt::from)).collect();
+                    return reports.into_iter().map(|report| require_arrival(report?)).collect();
                 }
                 (Ok(ResolvedSource::Directory(_)), _) => {
                     invalid("a directory cannot be sent with a quorum: wait for all peers instead")
@@ -492,6 +492,13 @@ impl Transfer {
     pub fn is_closed(&self) -> bool {
         self.service.accepting.is_finished()
     }
+}
+
+fn require_arrival(report: TreeReport) -> Result<Receipt, TransferError> {
+    if report.has_errors() {
+        return Err(TransferError::Incomplete(Box::new(report)));
+    }
+    Ok(Receipt::from(report))
 }
 
 fn stop_accepting(phases: &watch::Sender<ServicePhase>) {

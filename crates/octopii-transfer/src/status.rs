@@ -28,6 +28,7 @@ fn code(error: &TransferError) -> Code {
         | TransferError::Connect(ConnectError::NotAnAddress(_)) => Code::InvalidArgument,
         TransferError::Connect(_) | TransferError::ShuttingDown => Code::Unavailable,
         TransferError::SourceChanged(_) | TransferError::Superseded => Code::Aborted,
+        TransferError::Incomplete(_) => Code::FailedPrecondition,
         TransferError::StorageFull(_) => Code::ResourceExhausted,
         TransferError::DigestMismatch(_) => Code::DataLoss,
         TransferError::Timeout { .. } => Code::DeadlineExceeded,

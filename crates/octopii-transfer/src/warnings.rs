@@ -6,9 +6,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use octopii_vfs::{Attributes, EntryKind, Status, Timestamp, Vfs, VfsDir, VfsFile};
+use octopii_vfs::{Timestamp, VfsDir};
 use parking_lot::Mutex;
-use rustix::process::{getegid, geteuid};
 
 use crate::protocol::framing::{MAX_MESSAGE, cut};
 use crate::{EntryError, FailedEntry, FailureReason, display_path};
@@ -22,30 +21,17 @@ const MAX_NAMED: usize = 24;
 /// Maximum number of lines of advice that the sender of one transfer gets.
 pub(crate) const MAX_ADVICE: usize = 3;
 
-/// The numeric ids of a user and a group.
-pub(crate) type Owner = (u32, u32);
-
 /// Warnings of one transfer. Entries with the same cause share one warning.
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
     causes: Mutex<BTreeMap<String, AffectedEntries>>,
     /// The entries that have a warning of their own, with its cause.
     named: Mutex<Vec<(String, AffectedEntries)>>,
-    /// Whether the log has a line about a wider mode, and one about a lost ACL.
-    has_widened: AtomicBool,
+    /// Whether the log has a line about a lost ACL.
     has_lost_acl: AtomicBool,
-    /// These lines, until the sender gets them.
+    /// Lines of advice, until the sender gets them.
     advice: Mutex<Vec<String>>,
     advice_count: AtomicUsize,
-    /// The text for the first entry with each loss, and the number of the others.
-    losses: Mutex<BTreeMap<Loss, (String, u64)>>,
-}
-
-/// What a copy destroys beside the old content.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Loss {
-    Symlink,
-    Owner,
 }
 
 #[derive(Debug)]
@@ -88,38 +74,6 @@ impl Warnings {
         }
     }
 
-    /// Logs the first file that further users can read or write, once it has the sender's `mode`.
-    pub(crate) fn advise_of_mode(&self, path: &Path, found: &Attributes, mode: u32) {
-        let is_wider = found.kind == EntryKind::File && mode & !found.mode & 0o066 != 0;
-        if is_wider && !self.has_widened.swap(true, Ordering::Relaxed) {
-            let path = display_path(path);
-            let old = found.mode;
-            self.advise(format!(
-                "{path} had the mode {old:03o}, and gets the wider mode {mode:03o} of its source: \
-                 if the file must stay private, change the mode of the source file"
-            ));
-        }
-    }
-
-    /// Logs that the `new` file, which replaces the one at `path`, has another owner or group.
-    /// Without that file, as in a dry run, its directory decides. Blocks.
-    pub(crate) fn advise_of_owner(&self, vfs: &dyn Vfs, path: &Path, new: Option<&dyn VfsFile>) {
-        let describe = || {
-            let name = Path::new(path.file_name()?);
-            let dir = vfs.open_dir(path.parent()?).ok()?;
-            let old = dir.status(name).ok().filter(|old| old.attributes.kind == EntryKind::File)?;
-            let new = match new {
-                Some(file) => file.inode().ok()?.status().ok()?.owner?,
-                None => expected_owner(&dir.status(Path::new("")).ok()?),
-            };
-            // The sender gets the advice too, and need not learn the directory.
-            Some(format!("{} {}", display_path(name), describe_new_owner(old.owner?, new)?))
-        };
-        if let Some(text) = describe() {
-            self.advise(text);
-        }
-    }
-
     /// Logs the first entry that loses an ACL.
     pub(crate) fn advise_of_acl(&self, path: &Path) {
         if !self.has_lost_acl.swap(true, Ordering::Relaxed) {
@@ -128,23 +82,6 @@ impl Warnings {
                 "-a removes the ACL of {path}, because its source has no ACL. Without -a, new \
                  files inherit the ACL of their directory"
             ));
-        }
-    }
-
-    /// Counts an entry with this `loss`. One line of advice for all of them follows at the end of
-    /// the transfer. It is not in the report, whose warnings a program can take for failures.
-    pub(crate) fn add_loss(&self, loss: Loss, path: &Path, description: &str) {
-        let first = || (format!("{} {description}", display_path(path)), 0);
-        self.losses.lock().entry(loss).and_modify(|(_, others)| *others += 1).or_insert_with(first);
-    }
-
-    fn advise_of_losses(&self) {
-        let losses = std::mem::take(&mut *self.losses.lock());
-        for (first, others) in losses.into_values() {
-            self.advise(match others {
-                0 => first,
-                _ => format!("{first}; the same applies to {others} more"),
-            });
         }
     }
 
@@ -211,7 +148,6 @@ impl Warnings {
 
     /// Returns the warnings for the report, with paths inside the directory `root`.
     pub(crate) fn take(&self, root: &Path) -> Vec<FailedEntry> {
-        self.advise_of_losses();
         let warning = |(cause, AffectedEntries { first, others }): (String, AffectedEntries)| {
             let message = if others == 0 {
                 cause
@@ -225,37 +161,6 @@ impl Warnings {
         let shared = std::mem::take(&mut *self.causes.lock());
         named.into_iter().chain(shared).map(warning).collect()
     }
-}
-
-/// A transfer that fails has no report.
-impl Drop for Warnings {
-    fn drop(&mut self) {
-        self.advise_of_losses();
-    }
-}
-
-/// Warns if a new file in place of the one at `path` would have another owner or group. Blocks.
-pub fn predict_new_owner(vfs: &dyn Vfs, path: &Path) {
-    Warnings::default().advise_of_owner(vfs, path, None);
-}
-
-/// Returns the owner that a new file normally gets in the directory with this status.
-pub(crate) fn expected_owner(dir: &Status) -> Owner {
-    const SET_GROUP_ID: u32 = 0o2000;
-    let passes_group_on = cfg!(target_os = "macos") || dir.attributes.mode & SET_GROUP_ID != 0;
-    let group = match dir.owner {
-        Some((_, group)) if passes_group_on => group,
-        _ => getegid().as_raw(),
-    };
-    (geteuid().as_raw(), group)
-}
-
-/// Returns the warning for a file that a file of another owner or group replaces.
-pub(crate) fn describe_new_owner(old: Owner, new: Owner) -> Option<String> {
-    let [from, to] = [old, new].map(|(user, group)| format!("{user}:{group}"));
-    (old != new).then(|| {
-        format!("had the owner and group {from}, and its copy gets {to}: chown can undo that")
-    })
 }
 
 /// Returns whether the error means that the file system, or this user, cannot store an attribute.

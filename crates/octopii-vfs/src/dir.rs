@@ -14,6 +14,10 @@ use crate::{
 /// Extended attribute with the [note](VfsDir::note) of a directory.
 pub const NOTE: &str = "user.octopii.owner";
 
+/// Mode of a directory that waits for its own. The sticky bit has no effect with these permissions,
+/// and tells such a directory from one that a user has closed.
+pub const UNFINISHED_DIR_MODE: u32 = 0o1700;
+
 /// Shared handle to an open directory.
 pub type DirHandle = Arc<dyn VfsDir>;
 
@@ -51,6 +55,13 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
             Err(e) if e.kind() == io::ErrorKind::Unsupported => Ok(ExtendedAttributes::new()),
             inode => inode?.extended_attributes(),
         }
+    }
+
+    /// Returns the POSIX access ACL of a file or directory, if it has one. Needs no permission to
+    /// read the entry.
+    #[doc(hidden)]
+    fn acl(&self, _path: &Path) -> io::Result<Option<Vec<u8>>> {
+        Ok(None)
     }
 
     /// Opens an entry of any kind for changes of its metadata. File systems without owners and
@@ -129,6 +140,13 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
     /// Creates one directory (mode 0700). The name is durable after [`sync_dir`](Self::sync_dir) of
     /// the parent.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
+
+    /// Like [`create_dir`](Self::create_dir), with the mode [`UNFINISHED_DIR_MODE`] if the file
+    /// system has a sticky bit.
+    #[doc(hidden)]
+    fn create_unfinished_dir(&self, path: &Path) -> io::Result<()> {
+        self.create_dir(path)
+    }
 
     /// Returns the target of a symbolic link.
     fn read_link(&self, path: &Path) -> io::Result<OsString>;

@@ -68,11 +68,14 @@ pub struct Status {
     pub links: u64,
     /// Exact kind of an [`EntryKind::Special`].
     pub special: Option<SpecialFile>,
+    /// Time of the last change of content, metadata or names (ctime). No process can set it. `None`
+    /// if the file system does not report it.
+    pub changed: Option<Timestamp>,
 }
 
 impl From<Attributes> for Status {
     fn from(attributes: Attributes) -> Self {
-        Self { attributes, owner: None, links: 1, special: None }
+        Self { attributes, owner: None, links: 1, special: None, changed: None }
     }
 }
 

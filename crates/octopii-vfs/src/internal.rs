@@ -1,8 +1,10 @@
 //! Items for the other crates of Octopii. They are no part of the API, and can change with every
 //! version.
 
+pub use crate::acl::{ACCESS_ACL, acl_with_mode, mode_within_acl};
 pub use crate::content::{ContentKind, classify_content};
 pub use crate::copy::copy_content;
+pub use crate::dir::UNFINISHED_DIR_MODE;
 pub use crate::mounts::{Mount, MountHistory, unmounted_in_fstab};
 pub use crate::parents::{check_creatable, create_dir_durable, real_path};
 pub use crate::real::clone_content;

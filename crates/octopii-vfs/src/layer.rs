@@ -140,6 +140,8 @@ layer! {
     fn modified() -> Option<SystemTime>;
     fn set_attributes(mode: u32, modified: Option<Timestamp>) -> ();
     fn mode() -> Option<u32>;
+    #[doc(hidden)]
+    fn acl() -> Option<Vec<u8>>;
     fn inode() -> Box<dyn VfsInode>;
     fn version() -> FileVersion;
     fn set_len(len: u64) -> ();
@@ -191,6 +193,7 @@ layer! {
     at attributes() -> Attributes;
     at status() -> Status;
     at extended_attributes() -> ExtendedAttributes;
+    at acl() -> Option<Vec<u8>>;
     at open_inode() -> Box<dyn VfsInode>;
     at created() -> Option<Timestamp>;
     at crosses_mount() -> bool;
@@ -202,6 +205,7 @@ layer! {
     at names() -> Vec<OsString>;
     at open(mode: OpenMode) -> FileHandle;
     at create_dir() -> ();
+    at create_unfinished_dir() -> ();
     at read_link() -> OsString;
     at create_link(target: &OsStr) -> ();
     at create_special(kind: SpecialFile) -> ();

@@ -16,6 +16,7 @@
 //! `posix-switch` is for tests: with it, the environment variable `OCTOPII_VFS=posix` selects the
 //! second one on Linux. With `posix-watch`, that includes its watcher.
 
+mod acl;
 mod compat;
 mod content;
 mod copy;
@@ -258,6 +259,12 @@ pub trait VfsFile: Send + Sync + fmt::Debug {
     /// Returns the permission bits, including the set-user-id, set-group-id and sticky bits, or
     /// `None` if the file system does not record them.
     fn mode(&self) -> io::Result<Option<u32>> {
+        Ok(None)
+    }
+
+    /// Returns the file's POSIX access ACL, if it has one.
+    #[doc(hidden)]
+    fn acl(&self) -> io::Result<Option<Vec<u8>>> {
         Ok(None)
     }
 

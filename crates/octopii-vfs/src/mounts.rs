@@ -84,12 +84,12 @@ impl MountHistory {
     }
 }
 
-/// Returns the mount points below `dir` that `/etc/fstab` lists, and on which nothing is mounted.
+/// Returns the mount points in and above `dir` that `/etc/fstab` lists, and on which nothing is mounted.
 /// Blocks.
 pub fn unmounted_in_fstab(vfs: &dyn Vfs, dir: &Path) -> io::Result<Vec<PathBuf>> {
     let fstab = read_table(vfs, FSTAB)?;
     let mut points = Vec::from_iter(fstab.split(|byte| *byte == b'\n').filter_map(point_in_fstab));
-    points.retain(|point| point.starts_with(dir) && point != dir);
+    points.retain(|point| concerns(point, dir) && point.parent().is_some());
     if points.is_empty() {
         return Ok(points);
     }

@@ -111,7 +111,7 @@ class Releases:
         listing = f"{release}/{'current' if version is None else int(version)}"
         number, entries = self._nodes.ask("GET", listing, Repeat.FREELY, _manifest_of)
         # Only the owner can enter `private`, so nobody can swap a directory in it for a link.
-        with tempfile.TemporaryDirectory(prefix=".octopii-", dir=final.parent) as private:
+        with tempfile.TemporaryDirectory(".new", ".octopii-get-", final.parent) as private:
             root = Path(private, "files")
             for entry in entries:
                 path = root / os.fsdecode(entry.path)

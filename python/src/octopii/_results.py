@@ -8,7 +8,7 @@ from typing import Any
 
 from ._command import log
 
-_OMITTED = {"symbolic link", "not a regular file", "vanished"}
+_OMITTED = {"not a regular file", "vanished"}
 """The reasons of entries that a transfer omits without failing."""
 
 _MAX_LOGGED = 20

@@ -9,9 +9,9 @@ touch app/tls.key app/cache/page
 ssh web1 'test ! -e /srv/site/old.html && test ! -e /srv/app/tls.key && test ! -e /srv/app/cache'
 mkdir links
 ln -s main.py links/link
-octopii send links web1:/srv
+octopii send --no-links links web1:/srv
 ssh web1 test ! -L /srv/links/link
-octopii send --links links web1:/srv
+octopii send links web1:/srv
 ssh web1 test -L /srv/links/link
 # -a keeps the links inside a directory, but follows one that is an argument.
 ln -s app/main.py named

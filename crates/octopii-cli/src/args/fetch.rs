@@ -8,7 +8,7 @@ use clap::Args;
 use octopii::transfer::{Digest, Existing};
 
 use super::http::HttpArgs;
-use super::transfer::{DIRECTORIES, METADATA, TransferArgs};
+use super::transfer::{DIRECTORIES, TransferArgs};
 use super::{IdentityArgs, LinkPolicyArgs, SshArgs, parse};
 
 #[derive(Debug, Args)]
@@ -77,10 +77,6 @@ pub(crate) struct GetArgs {
     /// destination's copy is deleted
     #[arg(long, requires = "delete", help_heading = DIRECTORIES)]
     pub(crate) force: bool,
-    /// For directories: do not copy any symbolic links. By default, `get` copies the symbolic links
-    /// that point inside the directory
-    #[arg(long, conflicts_with_all = ["links", "archive"], help_heading = METADATA)]
-    pub(crate) no_links: bool,
     #[command(flatten)]
     pub(crate) transfer: TransferArgs,
 }

@@ -157,9 +157,9 @@ pub(crate) struct TransferArgs {
     /// --retries
     #[arg(long, short = 'n', help_heading = OUTPUT)]
     pub(crate) dry_run: bool,
-    /// Also preserve symbolic links inside directories, hard links, special files, owners, extended
-    /// attributes, ACLs, and special mode bits (setuid, setgid, sticky). If you send without ssh,
-    /// some of these, such as owners and devices, need `recv --privileged` on the receiver
+    /// Also preserve all symbolic links, hard links, special files, owners, extended attributes,
+    /// ACLs, and the setuid and setgid bits. Implies -l and -p. If you send without ssh, some of
+    /// these, such as owners and devices, need `recv --privileged` on the receiver
     #[arg(long, short, help_heading = METADATA)]
     pub(crate) archive: bool,
     /// The rsync options -H, -A and -X are accepted together with -a, but have no effect: -a
@@ -167,13 +167,22 @@ pub(crate) struct TransferArgs {
     #[arg(long = "hard-links", short = 'H', aliases = ["acls", "xattrs"], short_aliases = ['A', 'X'],
           requires = "archive", action = ArgAction::Count, help_heading = METADATA)]
     _archived: u8,
-    /// For directories: preserve symbolic links that point inside the directory
+    /// Give existing files and directories the permissions of their source. By default, their group
+    /// and other users gain none, except by `chmod +x`
+    #[arg(long, short, overrides_with = "perms", help_heading = METADATA)]
+    pub(crate) perms: bool,
+    /// For directories: let `send` preserve all symbolic links, not only those that point inside
+    /// the directory. A peer needs `recv --privileged` for that, and `get` and --from need -a. With
+    /// --delete, also let a symbolic link replace a file, or a directory with content
     #[arg(long, short, help_heading = METADATA)]
     pub(crate) links: bool,
+    /// For directories: leave all symbolic links out
+    #[arg(long, conflicts_with_all = ["links", "archive"], help_heading = METADATA)]
+    pub(crate) no_links: bool,
     #[command(flatten)]
     pub(crate) copied: CopyLinkArgs,
-    /// Fail as soon as a file or directory cannot be read. Also fail if any symbolic links or
-    /// special files were left out of the copy
+    /// Fail as soon as a file or directory cannot be read. Also fail if the copy lacks special
+    /// files, files that have vanished, or the symbolic links that --no-links leaves out
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) strict: bool,
     /// Copy a file even if it changes while it is being read, and print a warning. The copy may mix
@@ -221,10 +230,10 @@ pub(crate) struct TransferArgs {
     /// number of bytes completed, the total size and the transfer rate
     #[arg(long, help_heading = OUTPUT)]
     pub(crate) progress_events: bool,
-    /// The rsync options -P, -p and -t are accepted, but have no effect. Octopii always shows
-    /// progress on a terminal. By default, it also keeps partial files, and preserves permissions
-    /// and modification times
-    #[arg(long = "progress", short = 'P', aliases = ["partial", "perms", "times"], short_aliases = ['p', 't'],
+    /// The rsync options -P and -t are accepted, but have no effect. Octopii always shows
+    /// progress on a terminal. By default, it also keeps partial files, and preserves modification
+    /// times
+    #[arg(long = "progress", short = 'P', aliases = ["partial", "times"], short_alias = 't',
           action = ArgAction::Count, help_heading = OUTPUT)]
     _defaults: u8,
     #[command(flatten)]
@@ -309,7 +318,7 @@ pub(crate) struct RecvArgs {
     /// What to do if a file or directory with the same name already exists: `keep-both`, `replace`,
     /// `skip` or `refuse`. With `keep-both`, the new copy gets a name such as `report (1).txt`.
     /// However, an identical file is not stored twice, and an earlier copy of the same source
-    /// directory is updated in place. You can also give `own` (same as `keep-both`), `update`
+    /// directory is updated in place, where an edited file stays as `report (edited 1).txt`. You can also give `own` (same as `keep-both`), `update`
     /// (`keep-both` for files, `replace` for directories) or `fresh` (like `keep-both`, but never
     /// updates an existing directory)
     #[arg(long, value_name = "POLICY", default_value = "keep-both")]
@@ -323,9 +332,9 @@ pub(crate) struct RecvArgs {
     /// still printed
     #[arg(long, short)]
     pub(crate) quiet: bool,
-    /// For directories: accept symbolic links that point inside the received directory
+    /// Accept symbolic links that point inside a received directory (default)
     #[arg(long)]
-    pub(crate) links: bool,
+    links: bool,
     /// Allow `send -a` to set owners, setuid and setgid bits, and all extended attributes. Also
     /// allow senders to create devices, and symbolic links with any target. A sender can then gain
     /// the privileges of the user who runs `recv`

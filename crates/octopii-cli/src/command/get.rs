@@ -189,8 +189,10 @@ impl FetchQueue {
         let ended = delivery
             .wait("stopped before the transfer was complete", &bars, pin!(join_all(&mut all)))
             .await;
-        let results: VecDeque<_> =
-            all.iter_mut().map(|done| Pin::new(done).take_output()?.ok()).collect();
+        let results: VecDeque<_> = all
+            .iter_mut()
+            .map(|done| Pin::new(done).take_output()?.or_else(FetchError::into_fetched).ok())
+            .collect();
         ended.inspect_err(|_| print_arrived(delivery, &results)).map(|_| results)
     }
 
@@ -347,7 +349,7 @@ async fn fetch(
     let bars = if dry_run { bars } else { bars.with_events(output, &name, &peers.found) };
     bars.name_files(&name, &mut options);
     let outcome = wait_for(delivery, fetch.plan(options).dial_once(), &bars, advice).await?;
-    let mut fetched = match outcome {
+    let mut fetched = match outcome.or_else(FetchError::into_fetched) {
         Err(error) if !is_piped && destination::is_cause_of(&error) => {
             return report_refusal(output, &place, &error);
         }

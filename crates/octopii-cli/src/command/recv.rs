@@ -120,7 +120,7 @@ fn prepare(args: &mut RecvArgs) -> Result<Option<PairingPlan>, Failure> {
         check_bind("recv", std::slice::from_ref(&args.dir), args.bind.unwrap_or(LOCAL), identity)?;
         None
     } else {
-        let other = CommandLine::new("send FILE").typed(|name| name == "links");
+        let other = CommandLine::new("send FILE");
         Some(plan::pairing_plan(&args.issued, ticket, TicketUse::Send, other)?)
     };
     match args.stdout {
@@ -178,7 +178,6 @@ impl RecvInbox {
         let trees = TreeInbox::new(&args.dir)
             .existing(args.existing.directories)
             .fresh(args.existing.is_fresh)
-            .links(args.links)
             .privileged(args.privileged)
             .delete(args.delete)
             .on_received(move |tree| trees(ReceiveEvent::Tree(Box::new(tree))));
@@ -191,12 +190,23 @@ impl RecvInbox {
         cx: &CommandContext,
         arrivals: &mut mpsc::Receiver<ReceiveEvent>,
     ) -> Result<(), Failure> {
+        let mut incomplete = 0;
         for _ in 0..self.args.count.unwrap_or(u64::MAX) {
-            match arrivals.recv().await {
-                Some(ReceiveEvent::End(outcome)) => return outcome,
-                Some(event) => event.print(cx.output),
-                None => break,
+            let Some(event) = arrivals.recv().await else { break };
+            if let ReceiveEvent::Tree(tree) = &event {
+                let mut errors = tree.report.errors();
+                incomplete += u64::from(errors.any(|entry| !entry.error.reason.is_omission()));
             }
+            match event {
+                ReceiveEvent::End(outcome) => return outcome,
+                event => event.print(cx.output),
+            }
+        }
+        if incomplete > 0 {
+            return Err(Failure::failed(format!(
+                "entries have failed in {}",
+                counted(incomplete, "transfer")
+            )));
         }
         Ok(())
     }

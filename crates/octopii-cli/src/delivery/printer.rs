@@ -184,12 +184,21 @@ fn report_bulk(output: Output, node: &OctopiiNode, peer: &str, addr: SocketAddr)
     carried
 }
 
-/// Returns whether an entry has vanished, or has a type that the options of the transfer leave out.
-fn is_omitted(entry: &FailedEntry) -> bool {
-    matches!(
-        entry.error.reason,
-        FailureReason::Link | FailureReason::UnsupportedType | FailureReason::Vanished
-    )
+/// Returns the failed entries, each with the number of further symlinks that have its message.
+fn grouped_errors(report: &TreeReport) -> Vec<(&FailedEntry, u64)> {
+    let mut groups: Vec<(&FailedEntry, u64)> = Vec::new();
+    for entry in report.errors() {
+        let is_link = entry.error.reason == FailureReason::Link;
+        match groups.iter_mut().find(|(first, _)| is_link && first.error == entry.error) {
+            Some((_, others)) => *others += 1,
+            None => groups.push((entry, 0)),
+        }
+    }
+    groups
+}
+
+fn same_for(others: u64) -> String {
+    if others == 0 { String::new() } else { format!("; the same applies to {others} more") }
 }
 
 /// Lets a transfer print each entry that it stores, removes or corrects, or what a dry run would do
@@ -332,12 +341,11 @@ pub(crate) fn received_directory(
     ReceivedTree { path, report, offer, .. }: &ReceivedTree,
 ) {
     let from = offer.peer.node_id;
-    for entry in report.errors().filter(|entry| !is_omitted(entry)) {
-        output.name_failure(format_args!(
-            "{}: {}",
-            display_path(&path.join(&entry.path)),
-            entry.error
-        ));
+    for (entry, others) in grouped_errors(report) {
+        if !entry.error.reason.is_omission() {
+            let path = display_path(&path.join(&entry.path));
+            output.name_failure(format_args!("{path}: {}{}", entry.error, same_for(others)));
+        }
     }
     let failed = report.failed;
     let unchanged = report.unchanged;
@@ -383,12 +391,16 @@ fn failed_entries(output: Output, peer: &str, report: &TreeReport) {
     // A quiet command prints nothing else, so it has room for all listed failures.
     let most = if output.is_quiet() { usize::MAX } else { MAX_SHOWN };
     let mut shown = 0;
-    for entry in report.errors().take(most) {
-        let is_omitted = report.omitted > 0 && is_omitted(entry);
+    for (entry, others) in grouped_errors(report).into_iter().take(most) {
+        let is_omitted = report.omitted > 0 && entry.error.reason.is_omission();
         if !is_omitted || output.shows_omitted() {
             let verb = if is_omitted { "omitted" } else { "failed" };
-            output.quiet(false).line(format_args!("{peer}  {verb}: {}", one_line(entry)));
-            shown += 1;
+            output.quiet(false).line(format_args!(
+                "{peer}  {verb}: {}{}",
+                one_line(entry),
+                same_for(others)
+            ));
+            shown += 1 + others;
         }
     }
     let all = report.failed - if output.shows_omitted() { 0 } else { report.omitted };
@@ -409,10 +421,13 @@ fn failed_entries(output: Output, peer: &str, report: &TreeReport) {
 fn name_failed_entries(output: Output, peer: &str, report: &TreeReport) {
     let tolerated = if output.is_strict() { 0 } else { report.omitted };
     let mut unnamed = report.failed - tolerated;
-    for entry in report.errors().filter(|entry| tolerated == 0 || !is_omitted(entry)) {
+    for (entry, others) in grouped_errors(report) {
+        if tolerated > 0 && entry.error.reason.is_omission() {
+            continue;
+        }
         let path = display_path(&report.name.join(&entry.path));
-        output.name_failure(format_args!("{peer}  {path}: {}", entry.error));
-        unnamed = unnamed.saturating_sub(1);
+        output.name_failure(format_args!("{peer}  {path}: {}{}", entry.error, same_for(others)));
+        unnamed = unnamed.saturating_sub(1 + others);
     }
     if unnamed > 0 {
         output.name_failure(format_args!("{peer}  and {unnamed} more"));

@@ -116,7 +116,8 @@ impl FilterPatterns {
                 added.map_err(|why| Failure::failed(format!("{origin}: {why}")))?;
             }
         }
-        for line in lines.iter().filter(|line| line.is_include) {
+        let after_exclude = lines.iter().skip_while(|line| line.is_include);
+        for line in after_exclude.filter(|line| line.is_include) {
             patterns.check_has_effect(line)?;
         }
         Ok(patterns)

@@ -287,7 +287,6 @@ fn check_destination(args: &GetArgs, destination: &Path) -> Result<(), Failure> 
 /// route, if that differs from the default of the library.
 fn fetch_options(args: &GetArgs, name: Option<&OsStr>, existing: Option<Existing>) -> TransferPlan {
     let mut options = options(&args.transfer, TransferPlan::fetch());
-    options.set_links(!args.no_links);
     if let Some(existing) = args.existing.or(existing) {
         options.set_existing(existing);
     }

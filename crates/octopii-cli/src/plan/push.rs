@@ -117,7 +117,7 @@ impl Plan<PushContent> {
         if matches!(items[0].kind, SendItemKind::Stream(_)) {
             return;
         }
-        let keeps_links = self.options.archive() || self.options.links();
+        let keeps_links = self.options.archive() || self.options.explicit_links();
         if keeps_links && self.options.copy_links() != CopyLinks::All {
             warn_of_followed_links(items.iter().map(|item| &item.path));
         }
@@ -190,8 +190,7 @@ fn check_options(args: &SendArgs, items: &[SendItem], uses_ticket: bool) -> Resu
     )
 }
 
-/// Unlike `get`, `send` omits symbolic links by default, and the receiver decides about existing
-/// names.
+/// Unlike `get`, `send` lets the receiver decide about existing names.
 fn send_options(args: &SendArgs) -> TransferPlan {
     let mut options = options(&args.transfer, TransferPlan::push());
     options.set_name(args.name.clone()).set_force(args.force);
@@ -215,9 +214,6 @@ fn send_options(args: &SendArgs) -> TransferPlan {
 /// Returns the command of a receiver that allows these options.
 fn consenting_recv(options: &TransferPlan) -> CommandLine {
     let mut recv = CommandLine::new("recv");
-    if options.links() || options.archive() {
-        recv = recv.words("--links");
-    }
     if options.delete() {
         recv = recv.words("--delete");
     }

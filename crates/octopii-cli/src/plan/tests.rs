@@ -140,7 +140,7 @@ fn the_last_arguments_of_send_select_the_route() {
         ("--stdin at:noon a:", 1, "host a:;"),
         ("@notes --to-all --node a:1,b:1 --quorum 3", 1, "peer a:1;peer b:1;"),
         ("@notes @site --exclude notes", 1, "octopii recv"),
-        ("@site -a --delete", 1, "octopii recv --links --delete"),
+        ("@site -a --delete", 1, "octopii recv --delete"),
     ] {
         let plan = files.send(line).unwrap();
         assert_eq!((plan.content.items.len(), &*describe(&plan.route)), (items, route), "{line}");
@@ -200,7 +200,8 @@ fn shared_flags_mean_the_same_for_send_and_get() {
 fn send_and_get_keep_their_own_defaults() {
     let files = SourceFixture::new();
     let get = |line| files.get(line).unwrap().options;
-    assert!(!files.send("@site a:1").unwrap().options.links());
+    let send = |line| files.send(line).unwrap().options;
+    assert!(send("@site a:1").links() && !send("@site a:1 --no-links").links());
     assert!(get("a:1:site").links() && !get("a:1:site --no-links").links());
     assert!(!get("a:1:site --delete").force() && get("a:1:site --delete --force").force());
     let existing =

@@ -118,7 +118,7 @@ fn removed_topic_stays_removed_when_its_record_is_no_longer_replayed() {
     let segments = log.stats().segments;
     // Recovery replays only the last segment. This entry is larger than those of the fixture.
     log.topic("filler").unwrap().append(vec![7; 300 << 10]).unwrap().wait().unwrap();
-    assert!(log.stats().segments > segments);
+    octopii_testkit::eventually_blocking("a new segment", || log.stats().segments > segments);
     log.close().unwrap();
 
     let log = open_log(&home);

@@ -206,10 +206,7 @@ fn no_printed_command_grants_privileges() {
     let ticket =
         Running::spawn(&mut home.command(&["send", "-a", "site", "--listen", "127.0.0.1:0"]))
             .line();
-    assert_eq!(
-        ticket["command"],
-        format!("octopii recv --links {}", ticket["ticket"].as_str().unwrap())
-    );
+    assert_eq!(ticket["command"], format!("octopii recv {}", ticket["ticket"].as_str().unwrap()));
     let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let refused = home.run(&[
         "recv",

@@ -57,7 +57,7 @@ fn get_has_the_options_and_the_report_of_send() {
     assert_eq!(names(&home.path().join("backups/db1")), "etc second");
 
     std::os::unix::fs::symlink("/etc/hostname", home.path().join("etc/link")).unwrap();
-    failed(&get(&["--strict"]), 1, "--strict requires a complete copy");
+    failed(&get(&["--strict", "--no-links"]), 1, "--strict requires a complete copy");
     for name in ["etc/link", "etc/a"] {
         fs::remove_file(home.path().join(name)).unwrap();
     }
@@ -129,7 +129,7 @@ fn get_keeps_links_and_special_bits_if_both_sides_ask_for_an_archive() {
         (share(&home, "etc", &[]), share(&home, "etc", &["-a"]));
     failed(&home.run(&["get", "-a", &plain, "refused/"]), 1, "octopii share --archive");
     for (options, dir, expected) in [
-        (&[][..], "copy/", ("program second".to_owned(), 0o755, 1)),
+        (&["--no-links"][..], "copy/", ("program second".to_owned(), 0o755, 1)),
         (&["-a", "--delete"], "backups/db1/", ("link program second".to_owned(), 0o4755, 2)),
     ] {
         succeeded(&home.run(&[&["get", &whole, dir], options].concat()));

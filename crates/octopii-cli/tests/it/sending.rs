@@ -158,10 +158,10 @@ fn directory_is_updated_and_omissions_are_listed() {
 
     std::os::unix::fs::symlink("/etc/passwd", home.path().join("photos/\u{1b}[2Jlink")).unwrap();
     std::os::unix::fs::symlink("a", home.path().join("photos/link")).unwrap();
-    let shown = succeeded(&home.run(&["send", "photos", &address]));
+    let shown = succeeded(&home.run(&["send", "photos", &address, "--no-links"]));
     assert!(shown.contains("omitted: link: ") && shown.contains("\\u{1b}[2Jlink"), "{shown}");
     assert!(shown.contains("2 omitted, 0 failed") && !shown.contains('\u{1b}'), "{shown}");
-    let output = home.run(&["send", "photos", &address, "--strict"]);
+    let output = home.run(&["send", "photos", &address, "--no-links", "--strict"]);
     failed(&output, 1, "--strict requires a complete copy, but the transfer omitted 2");
 }
 

@@ -4,6 +4,7 @@
 mod as_typed;
 mod backups;
 mod bundles;
+mod complete;
 mod copied_links;
 mod data_port;
 mod destinations;
@@ -25,8 +26,10 @@ mod overlap;
 mod processors;
 mod program;
 mod progress_events;
+mod protection;
 mod pulling;
 mod resuming;
+mod routes;
 mod rsync;
 mod several_hosts;
 mod starting;

@@ -142,7 +142,7 @@ async fn no_path_leads_out_of_a_version() {
         symlink(target, source.join(link)).unwrap();
     }
     let version = cluster.nodes[0].releases().put("site", &source).await.unwrap().version();
-    fs::write(place(&cluster, 0, version).join("files/.octopii-state"), "secret").unwrap();
+    fs::write(place(&cluster, 0, version).join("files/.octopii-1.new"), "secret").unwrap();
     let get =
         async |path: &str| user.ask(&format!("GET /v1/releases/site/current/{path}"), "").await;
     assert_eq!(get("dir/file").await.body, "content");
@@ -153,7 +153,7 @@ async fn no_path_leads_out_of_a_version() {
     for path in
         ["outside/secret", "up/manifest", "%2E%2E/manifest", "dir%2F..%2F..%2Fmanifest", &absolute]
             .into_iter()
-            .chain([".octopii-state", "dir//file", "dir/file/", "a%00", &long])
+            .chain([".octopii-1.new", "dir//file", "dir/file/", "a%00", &long])
     {
         get(path).await.fails(404, "not_found");
     }

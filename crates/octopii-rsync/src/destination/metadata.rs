@@ -313,6 +313,7 @@ impl MetadataSetter {
             owner: status.owner.map(|owner| wanted.owner_or(owner)),
             attributes: self.rules.attributes(wanted, found.mode),
             mode: wanted.mode | inherited,
+            mode_without_acl: None,
             modified: wanted.modified.filter(|time| !is_close_enough(*time)),
         };
         inode.write(&*target, status)?.into_result()

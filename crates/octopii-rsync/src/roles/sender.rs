@@ -298,8 +298,8 @@ impl PassRunner<'_> {
     }
 
     async fn transfer(&self, plan: TransferPlan) -> PassResult {
-        let receipt = self.node.transfer(self.source.content(), self.to).plan(plan).await?;
-        Ok(receipt.tree)
+        let receipt = self.node.transfer(self.source.content(), self.to).plan(plan).await;
+        Ok(receipt.or_else(TransferError::into_receipt)?.tree)
     }
 
     /// Removes the sources that the receiver has stored. Returns whether there were any.

@@ -111,15 +111,6 @@ fn arguments_select_and_name_entries() {
 }
 
 #[test]
-fn reserved_names_are_reported() {
-    let home = Home::new("s/.octopii-notes s/.octopii-0.part");
-    for (words, errors) in [("-r @s/", 1), ("-r --exclude=*notes @s/", 0)] {
-        home.list(words);
-        assert_eq!(home.errors(), errors);
-    }
-}
-
-#[test]
 fn first_matching_rule_decides() {
     let home = Home::new("s/f s/x.o s/a/f s/a/y.o s/a/a/f rules=+_y.o\n-_*.o\n");
     for (rules, list) in [

@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::internal::{RESERVED, ViewError, is_unsafe_link};
+use octopii::internal::{ViewError, is_unsafe_link};
 use octopii_vfs::{
     Attributes, DirHandle, EntryKind, FileHandle, Names, OpenMode, RealVfs, Status, Timestamp, Vfs,
 };
@@ -133,27 +133,6 @@ impl SourceTree {
         }
         let only = (lists.len() == 1 && self.named(dir).next().is_none()).then(|| lists.remove(0));
         Ok(only.unwrap_or_else(|| lists.into_iter().flatten().chain(self.named(dir)).collect()))
-    }
-
-    /// Fails the reserved names without a digit, and returns the other names. The transfer only
-    /// warns of a reserved name, but released versions exit with 23 for these.
-    pub(super) fn fail_reserved(&self, dir: &Path, names: Names) -> Names {
-        let mut failed = Vec::new();
-        for name in names.clone().take_while(|name| name.as_bytes() < b".octopii.".as_slice()) {
-            let is_reserved = name.as_bytes().starts_with(b".octopii-") && name != ".octopii-trees";
-            let path = dir.join(&name);
-            if is_reserved
-                && !name.as_bytes().iter().any(u8::is_ascii_digit)
-                && self.find(&path).is_ok()
-            {
-                self.errors.once(format!("{path:?} {RESERVED}"));
-                failed.push(name);
-            }
-        }
-        if failed.is_empty() {
-            return names;
-        }
-        names.filter(|name| failed.binary_search(name).is_err()).collect()
     }
 
     /// Returns the entry at `path`.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use octopii::TransferError;
 use octopii::internal::Bundle;
+use octopii::internal::is_own_name;
 use octopii::transfer::{FailureCode, Receipt, Source};
 
 use crate::event::{Event, TransferKind, TransferStart};
@@ -107,7 +108,7 @@ fn next_size(bytes: u64, duration: Duration) -> u64 {
 
 /// A symlink is followed, so its target is not in the directory of the bundle.
 fn size_if_small(item: &SendItem) -> Option<u64> {
-    if !item.is_file() || name_of(item).as_bytes().starts_with(b".octopii-") {
+    if !item.is_file() || is_own_name(name_of(item).as_bytes()) {
         return None;
     }
     let found = item.path.symlink_metadata().ok()?;
@@ -135,7 +136,8 @@ async fn transfer(
     plan.on_progress(view.callback());
 
     let source = Source::view(bundle.view(), PathBuf::new());
-    let whole = job.node.transfer(source, peer.1).plan(plan).await?;
+    let whole = job.node.transfer(source, peer.1).plan(plan).await;
+    let whole = whole.or_else(TransferError::into_receipt)?;
     view.end(peer.1, Some(whole.bytes));
     Ok((bundle, whole))
 }

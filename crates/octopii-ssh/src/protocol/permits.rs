@@ -19,6 +19,10 @@ pub struct Permits {
     pub items: Vec<Permit>,
     /// Whether directories can contain symbolic links.
     pub links: bool,
+    /// Whether the command has the option `-l`.
+    pub explicit_links: bool,
+    /// Whether the command has the option `-p`.
+    pub source_modes: bool,
     /// Maximum number of entries to remove from each directory.
     pub max_delete: Option<u64>,
     /// Whether that limit is for each transfer, and not for the whole command.

@@ -43,6 +43,7 @@ impl TreePolicy for BundlePolicy {
         let mut terms = TreeTerms::default();
         terms.root = RootKind::Shared(Arc::new(self.clone()));
         terms.rules = RuleSet::Bundle(Arc::new(self.clone()));
+        terms.precedence = self.limits.as_ref().map(|limits| limits.precedence);
         terms.refuses_archive = !self.archive;
         terms
     }

@@ -94,6 +94,10 @@ impl ReceivePolicy for ClientFilePolicy {
         self.dry_run
     }
 
+    fn takes_source_mode(&self, _: &Offer) -> Option<bool> {
+        self.limits.as_ref().map(|limits| limits.precedence.modes)
+    }
+
     fn received(&self, _: ReceivedChunk) {}
 
     fn is_privileged(&self, offer: &Offer) -> bool {
@@ -159,6 +163,7 @@ impl TreePolicy for ClientTreePolicy {
             terms.refuses_archive = !self.archive;
         } else {
             terms.allows_any_link_dest = true;
+            terms.allows_any_symlink = true;
         }
         // An empty source is often a missing mount or a failed build.
         terms.refuses_empty_source = !self.force;

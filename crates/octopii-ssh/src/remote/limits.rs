@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use octopii::internal::Precedence;
 use octopii::rpc::{Bincode, Codec};
 use octopii::transfer::{Exclude, Refusal, TreeTerms, decode_name};
 
@@ -18,6 +19,7 @@ use crate::protocol::permits::{Permit, Permits};
 pub(super) struct PermitEnforcer {
     items: BTreeMap<OsString, PermittedItem>,
     pub(super) links: bool,
+    pub(super) precedence: Precedence,
     max_delete: Option<u64>,
     /// Whether `max_delete` is for all transfers of a directory together. A source host could
     /// otherwise empty it with many transfers.
@@ -46,6 +48,7 @@ impl PermitEnforcer {
         Ok(Self {
             items,
             links: permits.links,
+            precedence: Precedence { modes: permits.source_modes, links: permits.explicit_links },
             max_delete: permits.max_delete,
             counts_removals: permits.max_delete.is_some() && !permits.is_watch,
             link_dest: permits.link_dest.into_iter().map(PathBuf::from).collect(),
@@ -74,6 +77,7 @@ impl PermitEnforcer {
 
     /// Adds the limits of a permitted directory to its `terms`.
     pub(super) fn restrict(&self, name: &Path, terms: &mut TreeTerms) {
+        terms.precedence = Some(self.precedence);
         let Some(item) = self.item(name) else { return };
         terms.exclude = item.exclude.clone().unwrap_or_default();
         terms.max_delete =

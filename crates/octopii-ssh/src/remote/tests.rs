@@ -228,7 +228,10 @@ fn a_source_host_cannot_add_options() {
         send(plan(|plan| plan.set_link_dest(vec![scene.path("site")]))).await.unwrap_err();
 
         std::os::unix::fs::symlink("page", scene.path("site/link")).unwrap();
-        assert_eq!(send(plan(|plan| plan.set_links(true))).await.unwrap().tree.unwrap().failed, 1);
+        assert_eq!(
+            send(plan(|plan| plan)).await.unwrap_err().into_receipt().unwrap().failures().len(),
+            1
+        );
         std::fs::hard_link(scene.path("site/page"), scene.path("site/same")).unwrap();
         send(plan(|plan| plan.set_archive(true))).await.unwrap_err();
         assert!(!scene.path("there/site/link").exists() && !scene.path("there/site/same").exists());

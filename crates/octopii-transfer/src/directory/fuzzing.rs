@@ -9,10 +9,13 @@ use crate::protocol::framing::HEADER_LEN;
 ///
 /// Panics if a decoded value exceeds a limit, or if encoding it again gives another result.
 pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
-    // The record of an owner has no header.
+    // The records of a receiver have no header.
     if let Ok(owner) = super::receiver::hidden_files::owner::OwnerRecord::decode(bytes) {
         let again = super::receiver::hidden_files::owner::OwnerRecord::decode(&owner.encode());
         assert_eq!(again.map(|again| again.encode()), Ok(owner.encode()));
+    }
+    if let Ok(record) = super::receiver::hidden_files::history::CopyRecord::decode(bytes) {
+        assert_eq!(record.encode(), bytes);
     }
     let Some((header, body)) = bytes.split_first_chunk::<HEADER_LEN>() else { return };
     let Ok(TreeHeader { tag, len }) = TreeHeader::decode(*header) else { return };
@@ -147,7 +150,13 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
         }
         Tag::Welcome => {
             if let Ok(welcome) = protocol::decode_welcome(body) {
-                assert_eq!(&protocol::welcome(welcome)[..], message);
+                let again = protocol::welcome(welcome);
+                assert_eq!(protocol::decode_welcome(&again[HEADER_LEN..]), Ok(welcome));
+            }
+        }
+        Tag::Source => {
+            if let Ok(source) = protocol::decode_source(body) {
+                assert_eq!(&protocol::source(&source)[..], message);
             }
         }
         Tag::Digests => {

@@ -13,7 +13,6 @@
 //! listing. A `get` over several ssh connections checks the sources of each connection separately.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
@@ -27,14 +26,6 @@ pub(crate) const UNKNOWN: u64 = 0;
 
 const IN_DESTINATION: &str =
     "the source is the destination, or lies inside it: choose another destination";
-
-/// What the sender knows about the destination, to leave it out of its own copy.
-#[derive(Debug)]
-pub(crate) enum NestedDestination {
-    /// Its mark takes a round trip. Only a directory with this name is worth the wait.
-    Named(Vec<u8>),
-    Marked(u64),
-}
 
 /// What the receiver knows about the place of the source.
 #[derive(Debug, Default)]
@@ -115,25 +106,16 @@ impl SourceOverlap {
 }
 
 /// Returns the greeting of the sender of `source`, whose copy has this `name`. Blocks.
-///
-/// A receiver before version 0.1.2 ignores marks, but has locked the copy by now. So this also
-/// returns the error for such a receiver if a locked directory with that name holds a source, which
-/// would be removed.
 pub(crate) fn greet(
     vfs: &dyn Vfs,
     source: &Path,
     name: &Path,
     plan: &TransferPlan,
-) -> (GreetingMessage, Option<TransferError>) {
+) -> GreetingMessage {
     let others = plan.all_sources.iter();
     let above = others.clone().flat_map(|(path, _)| path.ancestors()).chain(source.ancestors());
     let namesakes: BTreeSet<_> =
         above.filter(|dir| dir.file_name() == Some(name.as_os_str()) && *dir != source).collect();
-    let lock =
-        |dir: &Path| vfs.open_dir(&dir.with_file_name("")).and_then(|base| base.lock_dir(name));
-    let is_locked = |dir: &&Path| lock(dir).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock);
-    let if_earlier =
-        (plan.delete && namesakes.iter().any(is_locked)).then(|| refusal(IN_DESTINATION));
     let own = marks(vfs, source);
     let own_whole = if plan.exclude == Exclude::default() { own.first().copied() } else { None };
     let whole = own_whole
@@ -148,14 +130,14 @@ pub(crate) fn greet(
         if plan.delete { whole.take(MAX_MARKS - marks.len()).collect() } else { Vec::new() };
     let sends_digests = plan.exclude.protected().is_ok();
     let reports_corrections = plan.on_corrected.is_some();
-    let greeting = GreetingMessage {
+    GreetingMessage {
         reports_corrections,
         sends_digests,
         can_omit_digests: true,
+        can_describe_source: true,
         marks,
         whole,
-    };
-    (greeting, if_earlier)
+    }
 }
 
 /// Returns the marks of the directory at `path` and of those above it. `path` has no symbolic

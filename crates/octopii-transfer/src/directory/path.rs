@@ -1,6 +1,6 @@
 //! Validation of names in a received directory.
 
-use crate::protocol::name::{TEMPORARY_PREFIX, check_component};
+use crate::protocol::name::check_component;
 
 /// Maximum length of a name in bytes, as in most file systems.
 pub(crate) const MAX_NAME: usize = 255;
@@ -15,32 +15,7 @@ pub(crate) const EARLIER_MAX_DEPTH: usize = 128;
 /// kernel.
 pub(crate) const MAX_DIRECTORY_PATH: usize = 4095;
 
-/// Returns whether this is the name of one of Octopii's own files. They are neither sent nor
-/// removed.
-pub(crate) fn is_own_name(name: &[u8]) -> bool {
-    name.starts_with(TEMPORARY_PREFIX.as_bytes())
-}
-
-/// Returns whether a name is reserved, but not that of a hidden file that Octopii creates. Its user
-/// should learn that the file is not sent.
-pub fn is_users_reserved_name(name: &[u8]) -> bool {
-    let Some(rest) = name.strip_prefix(TEMPORARY_PREFIX.as_bytes()) else { return false };
-    let is_number = |text: &[u8]| text.iter().all(|b| b.is_ascii_hexdigit() || *b == b'-');
-
-    let is_hidden_file = [".part", ".journal", ".new"]
-        .iter()
-        .any(|suffix| rest.strip_suffix(suffix.as_bytes()).is_some_and(is_number));
-    let is_working_dir = ["staging-", "delayed-", "inplace-", "sync-"].iter().any(|kind| {
-        let id = rest.strip_prefix(kind.as_bytes());
-        id.and_then(|id| id.split(|b| matches!(b, b'-' | b'.')).next()).is_some_and(is_number)
-    });
-    let is_marker = matches!(rest, b"trees" | b"current" | b"reserve" | b"unchecked" | b"unsaved");
-    let is_download = rest.starts_with(b"get-")
-        || rest.strip_prefix(b"backup-").is_some_and(|random| random.len() == 6);
-    !(is_hidden_file || is_working_dir || is_marker || is_download)
-}
-
-/// Checks the name of an entry. It must be a single path component, and must not start like
+/// Checks the name of an entry. It must be a single path component, and not that of one of
 /// Octopii's own files. All other bytes are valid, so that directories arrive unchanged.
 pub(crate) fn check_entry_name(name: &[u8]) -> Result<(), &'static str> {
     if name.len() > MAX_NAME {
@@ -120,7 +95,7 @@ mod tests {
             b"/etc",
             b"a\0b",
             b".octopii-trees",
-            b".octopii-0.part",
+            b".octopii-0.new",
             &long,
         ] {
             assert!(check_entry_name(name).is_err(), "{name:?}");

@@ -9,6 +9,7 @@ mod origin;
 mod pack;
 mod proof;
 mod removed;
+mod source;
 mod unpack;
 mod version;
 
@@ -33,6 +34,8 @@ pub(crate) use self::proof::{
 };
 use self::removed::MAX_REMOVED;
 pub(crate) use self::removed::{decode_removed, decode_warning, removed, warning};
+use self::source::SOURCE_LEN;
+pub(crate) use self::source::{SourceMessage, SourceStamp, decode_source, source};
 use self::unpack::UNPACK_FIXED;
 pub(crate) use self::unpack::{UnpackMessage, decode_unpack, unpack};
 use self::version::MAX_SAVED;
@@ -114,9 +117,10 @@ messages! {
         Unlisted = 21: 2..=PAGE_BYTES + MAX_FIRST_PATH,
         Absent = 22: 1..=RECORDS,
         Corrected = 23: 8..=8,
-        Welcome = 24: 8..=9,
+        Welcome = 24: 8..=9 + SourceStamp::LEN,
         Advice = 25: 1..=MAX_MESSAGE,
         Digests = 26: 2..=2 + RECORDS * (8 + 32),
+        Source = 27: SOURCE_LEN..=SOURCE_LEN,
     }
 }
 

@@ -15,6 +15,7 @@ mod checker;
 mod clones;
 pub(crate) mod destination;
 mod disk;
+mod edited_files;
 pub(crate) mod failure;
 mod hard_link;
 pub(crate) mod hidden_files;

@@ -13,9 +13,11 @@ use crate::{FailureCode, TransferError};
 pub enum Existing {
     /// Keeps both. The new file or directory gets a numeric suffix: `name (1)`, `name (2)` and so
     /// on. However, a directory that comes from the same source as the existing one updates it.
+    /// A file in it that was edited at the receiver is first renamed to `name (edited 1)`.
     #[default]
     KeepBoth,
     /// Replaces the existing file in one atomic step, after the new one is complete and durable.
+    /// The new file keeps the owner, group, ACL and extended attributes of the old one.
     /// Updates an existing directory in this way, file by file, and keeps its other files. Refuses
     /// a name that belongs to anything else, such as a symlink or a device, with
     /// [`FailureCode::Exists`].

@@ -12,7 +12,7 @@ use octopii_vfs::internal::{MountHistory, unmounted_in_fstab};
 pub enum MissingDisks {
     /// None, as with rsync.
     Ignored,
-    /// Those that `/etc/fstab` lists for an empty directory inside the source.
+    /// Those that `/etc/fstab` lists. A program can have written into the mount point since.
     Listed,
     /// Also those that a watch has seen.
     Seen(Arc<MountHistory>),
@@ -27,8 +27,6 @@ impl MissingDisks {
         }
 
         let mut points = unmounted_in_fstab(vfs, source)?;
-        // With files in the directory, the line in `/etc/fstab` can just be outdated.
-        points.retain(|point| vfs.read_dir(point).is_ok_and(|entries| entries.is_empty()));
         if let Self::Seen(history) = self {
             points.extend(history.missing(vfs, source)?);
         }

@@ -57,6 +57,12 @@ impl Inode {
         }
     }
 
+    /// Returns the part of `mode` with which an entry without the ACL grants nobody more.
+    pub(crate) fn without_acl(&self, mode: u32) -> u32 {
+        let acl = self.attributes.iter().find(|(name, _)| name == ACLS[0]);
+        acl.map_or(mode, |(_, acl)| octopii_vfs::internal::mode_within_acl(mode, acl))
+    }
+
     /// Returns the approximate memory for the extended attributes, in bytes.
     pub(crate) fn cost(&self) -> usize {
         self.attributes.iter().map(cost).sum()

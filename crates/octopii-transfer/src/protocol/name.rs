@@ -9,7 +9,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 /// Maximum length of a name in bytes.
 pub(crate) const MAX_NAME: usize = 255;
 
-/// Prefix of partial files. Names from senders must not begin with it.
+/// Start of the names of Octopii's own files.
 pub(crate) const TEMPORARY_PREFIX: &str = ".octopii-";
 
 /// Checks that `name` is a single path component that is safe to create. It has the form of
@@ -19,7 +19,7 @@ pub(crate) const TEMPORARY_PREFIX: &str = ".octopii-";
 /// - an empty name, `.` and `..`
 /// - a name with `/` or NUL
 /// - a name longer than 255 bytes
-/// - a name with the prefix of Octopii's partial files
+/// - the name of one of Octopii's own files, such as a partial file
 ///
 /// All other characters are valid, so that files keep their names. Control characters can change
 /// the state of a terminal: print names with [`display_path`](crate::display_path).
@@ -45,10 +45,33 @@ pub(crate) fn check_component(name: &[u8]) -> Result<(), &'static str> {
     if name.contains(&0) {
         return Err("the name contains a NUL character");
     }
-    if name.starts_with(TEMPORARY_PREFIX.as_bytes()) {
-        return Err("the name begins with a prefix that is reserved for Octopii's own files");
+    if is_own_name(name) {
+        return Err("the name is reserved for Octopii's own files");
     }
     Ok(())
+}
+
+/// Returns whether Octopii gives this name to its own files. They are neither sent nor removed.
+/// Any other name with their prefix belongs to the user.
+pub fn is_own_name(name: &[u8]) -> bool {
+    let Some(rest) = name.strip_prefix(TEMPORARY_PREFIX.as_bytes()) else { return false };
+    let is_hex = |text: &[u8]| {
+        !text.is_empty() && text.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    };
+    let first_word = rest.split(|byte| matches!(byte, b'-' | b'.')).next().unwrap_or_default();
+
+    match (first_word, &rest[first_word.len()..]) {
+        (id, b".part" | b".journal") => id.len() == 32 && is_hex(id),
+        (b"trees" | b"current" | b"reserve" | b"unchecked" | b"unsaved", b"") => true,
+        (b"staging" | b"delayed" | b"inplace" | b"sync", [b'-', ids @ ..]) => {
+            // A small file in a shared root has the name of its staging directory, and more ids.
+            let ids = ids.strip_suffix(b".new").unwrap_or(ids);
+            let mut ids = ids.split(|byte| matches!(byte, b'-' | b'.'));
+            ids.all(|id| is_hex(id.strip_prefix(b"r").unwrap_or(id)))
+        }
+        (b"get" | b"backup", [b'-', label @ ..]) => label.ends_with(b".new"),
+        (id, end) => is_hex(id) && end.ends_with(b".new"),
+    }
 }
 
 /// Converts a file name or a path to text, without loss. [`decode_name`] reverses it.
@@ -92,6 +115,19 @@ pub fn decode_name(text: &str) -> OsString {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_forms_of_own_files_are_reserved() {
+        let partial = format!("{:032x}.part", 7);
+        let is_own = |rest: &str| is_own_name(format!("{TEMPORARY_PREFIX}{rest}").as_bytes());
+        for own in [&partial, "1f-2.new", "staging-0", "staging-0-r1f.3-4.new", "trees", "get-site"]
+        {
+            assert!(is_own(own), "{own}");
+        }
+        for users in ["", "operator.pem", "cafe.part", "notes.new", "staging-notes", "trees.txt"] {
+            assert!(!is_own(users), "{users}");
+        }
+    }
 
     #[test]
     fn every_name_has_exactly_one_text() {

@@ -47,6 +47,7 @@ const FLAG_REFERENCES: u8 = 4;
 const FLAG_INODE: u8 = 8;
 const FLAG_DIFFERENCES: u8 = 16;
 const FLAG_NO_REPLACE: u8 = 32;
+const FLAG_SOURCE_MODE: u8 = 64;
 
 /// First message of the sender.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,6 +89,8 @@ pub(crate) struct OfferExtension {
     pub(crate) differences: bool,
     /// Whether the content can be incomplete without an error, so that it must replace no file.
     pub(crate) no_replace: bool,
+    /// Whether the mode in `attributes` also applies in place of a file with a narrower one.
+    pub(crate) source_mode: bool,
 }
 
 /// Identifies one version of a source at one receiver, across transfers.
@@ -170,8 +173,14 @@ pub(crate) fn offer(offer: &OfferBody) -> Vec<u8> {
             ],
         );
         put(out, &[&relay.map(|key| key.0), &resume.map(|key| key.0), stored]);
-        if let Some(OfferExtension { attributes, sample, references, differences, no_replace }) =
-            offer.extension
+        if let Some(OfferExtension {
+            attributes,
+            sample,
+            references,
+            differences,
+            no_replace,
+            source_mode,
+        }) = offer.extension
         {
             let flags = flags(&[
                 (attributes.is_some(), FLAG_ATTRIBUTES),
@@ -179,6 +188,7 @@ pub(crate) fn offer(offer: &OfferBody) -> Vec<u8> {
                 (references, FLAG_REFERENCES),
                 (differences, FLAG_DIFFERENCES),
                 (no_replace, FLAG_NO_REPLACE),
+                (source_mode, FLAG_SOURCE_MODE),
                 (offer.inode.is_some(), FLAG_INODE),
             ]);
             let (mode, modified) = attributes.unzip();
@@ -260,13 +270,20 @@ fn decode_extension(r: &mut BodyReader<'_>) -> Result<(OfferExtension, Option<In
         | FLAG_REFERENCES
         | FLAG_INODE
         | FLAG_DIFFERENCES
-        | FLAG_NO_REPLACE;
+        | FLAG_NO_REPLACE
+        | FLAG_SOURCE_MODE;
     let flags = r.flags(known, "the request that opens a transfer has unknown extension flags")?;
     let references = flags & FLAG_REFERENCES != 0;
     let differences = flags & FLAG_DIFFERENCES != 0;
     let no_replace = flags & FLAG_NO_REPLACE != 0;
-    let mut extension =
-        OfferExtension { references, differences, no_replace, ..OfferExtension::default() };
+    let source_mode = flags & FLAG_SOURCE_MODE != 0;
+    let mut extension = OfferExtension {
+        references,
+        differences,
+        no_replace,
+        source_mode,
+        ..OfferExtension::default()
+    };
     if flags & FLAG_ATTRIBUTES != 0 {
         extension.attributes = Some((r.mode()?, r.time()?));
     }

@@ -158,6 +158,7 @@ fn extension_has_the_documented_bytes() {
         references: true,
         differences: false,
         no_replace: false,
+        source_mode: false,
     };
     let extended = OfferBody { extension: Some(extension), ..sample_offer() };
     let bytes = offer(&extended);

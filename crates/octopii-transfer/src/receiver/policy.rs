@@ -190,6 +190,13 @@ pub trait ReceivePolicy: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether a replaced file gets the mode of its source, if the receiver's user has
+    /// ordered the transfer. `None` leaves that to the sender.
+    #[doc(hidden)]
+    fn takes_source_mode(&self, _offer: &Offer) -> Option<bool> {
+        None
+    }
+
     /// Returns a writer for a chunk with the destination [`Destination::Memory`]. The content then
     /// passes through it, and [`ReceivedChunk::location`] has no bytes. Default: none.
     ///

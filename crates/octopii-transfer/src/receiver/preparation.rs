@@ -27,7 +27,6 @@ use crate::receiver::write::metadata::FileMetadata;
 use crate::receiver::write::older_version::OlderVersion;
 use crate::receiver::write::storage::{AnnouncedContent, StorageResources};
 use crate::warnings::Warnings;
-use crate::warnings::predict_new_owner;
 use crate::{
     Destination, Digest, Existing, FailureCode, Offer, ReceivePolicy, Refusal, TransferError,
     decode_name,
@@ -101,6 +100,11 @@ impl AdmittedOffer {
         let (caller, _waiting) = oneshot::channel();
         let caller = CallerLiveness(caller);
         let deciding = move || {
+            if let Some(extension) = &mut self.body.extension
+                && let Some(source_mode) = self.policy.takes_source_mode(&self.offer)
+            {
+                extension.source_mode = source_mode;
+            }
             let destination = self.ask_policy()?;
             caller.check_waits().map_err(|e| self.refusal(&e))?;
             let decision = self.decide(destination)?;
@@ -115,10 +119,9 @@ impl AdmittedOffer {
             match state {
                 DestinationState::Open(sink) => break sink,
                 DestinationState::HasSimilar(similar) => {
-                    if let Some(mut file) = similar.hash(&executor).await
+                    if let Some(file) = similar.hash(&executor).await
                         && decision.required_digest.is_none_or(|required| required == file.digest)
                     {
-                        file.metadata.warnings = admitted.warnings;
                         return Ok(offer_existing(file, decision.level));
                     }
                     has_compared = true;
@@ -182,9 +185,8 @@ impl AdmittedOffer {
         policy.compare(offer, &|path| {
             let rules = ArchiveRules::new(policy.is_privileged(offer), 0o777, Arc::default());
             let archived = body.inode.clone().map(|inode| rules.admit(inode, path));
-            let attributes = body.extension.and_then(|extension| extension.attributes);
-            let stated = FileMetadata { attributes, archived, ..Default::default() };
-            would_correct(&*shared.resources.vfs, path, offer.size, &stated)
+            let stated = FileMetadata::offered(body.extension.unwrap_or_default(), archived);
+            would_correct(&*shared.resources.vfs, path, offer.size, stated)
         });
 
         let mut destination = policy.accept(offer)?;
@@ -256,10 +258,6 @@ impl AdmittedOffer {
         if let Destination::File { dir, name, existing } = &decision.destination {
             let name = PathBuf::from(decode_name(name));
             self.claim_name(dir, &name, *existing)?;
-            let is_replaced = *existing == Existing::Replace && decision.archived.is_none();
-            if is_replaced && self.policy.is_dry_run() {
-                predict_new_owner(&*self.resources.vfs, &dir.join(&name));
-            }
             older = self.older_version(&dir.join(name), *existing);
         }
 
@@ -267,6 +265,7 @@ impl AdmittedOffer {
         let OpenOutcome::Sink(mut sink) = self.open_sink(decision)? else {
             return Ok(DestinationState::InUse);
         };
+        self.check_replacement(decision, &mut sink)?;
         if let (Some(file), Some(_)) = (sink.store.file(), &sink.journal) {
             // If the transfer is dropped, its partial file can stay. The sweeps must know the
             // directory by then.
@@ -279,8 +278,24 @@ impl AdmittedOffer {
         sink.checker.older = older;
         sink.offered = self.body.extension;
         sink.archived = decision.archived.clone();
-        sink.warnings = Arc::clone(&self.warnings);
         Ok(DestinationState::Open(sink))
+    }
+
+    /// Fails if the new file in `sink` would lock the owner of the existing one out.
+    fn check_replacement(
+        &self,
+        decision: &PolicyDecision,
+        sink: &mut OpenDestination,
+    ) -> Result<(), TransferError> {
+        let Destination::File { dir, name, existing: Existing::Replace } = &decision.destination
+        else {
+            return Ok(());
+        };
+        let offered = self.body.extension.unwrap_or_default();
+        let new = sink.store.file().map(|partial| &**partial.file());
+        let path = dir.join(decode_name(name));
+        let stated = FileMetadata::offered(offered, decision.archived.clone());
+        stated.check_replacement(&*self.resources.vfs, new, &path)
     }
 
     /// Fails if the file cannot get this `name` in `dir`.
@@ -385,13 +400,13 @@ fn offer_existing(file: Box<ExistingFile>, level: AckLevel) -> PreparedDestinati
 
 /// Returns whether `path` is a file of this `size` whose metadata differs from the `stated` one.
 /// Blocks.
-fn would_correct(vfs: &dyn Vfs, path: &Path, size: Option<u64>, stated: &FileMetadata) -> bool {
+fn would_correct(vfs: &dyn Vfs, path: &Path, size: Option<u64>, stated: FileMetadata) -> bool {
     let Ok(found) = vfs.metadata(path) else { return false };
     // Opening a named pipe would block.
     if found.kind != FileKind::File || Some(found.len) != size {
         return false;
     }
-    vfs.open(path, OpenMode::Read).is_ok_and(|file| stated.corrects(&*file))
+    vfs.open(path, OpenMode::Read).is_ok_and(|file| stated.limited_by(&*file).corrects(&*file))
 }
 
 /// Turns on what both sides support: compression, relaying, and differences from an older version.

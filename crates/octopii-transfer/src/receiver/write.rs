@@ -12,5 +12,6 @@ pub(crate) mod memory_budget;
 pub(crate) mod metadata;
 pub(crate) mod older_version;
 pub(crate) mod piece_signatures;
+pub(crate) mod protection;
 pub(crate) mod storage;
 pub(crate) mod verifier;

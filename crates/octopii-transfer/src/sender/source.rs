@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use octopii_sha256::internal::HashCache;
+use octopii_vfs::internal::mode_within_acl;
 use octopii_vfs::{
     DirHandle, FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, VfsFile,
 };
@@ -21,7 +22,7 @@ use crate::protocol::{CHECKPOINT, OfferExtension, RepairSpan};
 use crate::{Digest, SourceError, TransferError};
 
 /// Longest interval between two times that a file system can store. FAT has it.
-const COARSE_TIME: Duration = Duration::from_secs(2);
+pub(crate) const COARSE_TIME: Duration = Duration::from_secs(2);
 
 /// A listed file above this length gets a sample when it is opened, so that it can grow during its
 /// transfer. A smaller one is sent again if it grows, which costs less than a sample of each.
@@ -164,11 +165,7 @@ impl OpenSource {
     /// Adds mode, time and sample for the offer.
     fn describe(mut self) -> Result<Self, SourceError> {
         if let SourceContent::File { path, file, version, .. } = &self.content {
-            // Set-id and sticky bits are not sent.
-            let mode = file
-                .mode()
-                .map_err(|error| unreadable(path, error))?
-                .map(|mode| (mode & 0o777) as u16);
+            let mode = plain_mode(&**file).map_err(|error| unreadable(path, error))?;
             self.extension.attributes =
                 mode.map(|mode| (mode, Timestamp::from_nanos(version.modified_ns)));
         }
@@ -391,6 +388,14 @@ impl OpenSource {
             SourceContent::Memory(_) => PathBuf::new(),
         })
     }
+}
+
+/// Returns the permission bits with which a copy without an ACL grants nobody more than `file`.
+/// Set-id and sticky bits are not sent.
+pub(crate) fn plain_mode(file: &dyn VfsFile) -> io::Result<Option<u16>> {
+    let Some(mode) = file.mode()? else { return Ok(None) };
+    let acl = file.acl()?.unwrap_or_default();
+    Ok(Some((mode_within_acl(mode, &acl) & 0o777) as u16))
 }
 
 /// Reads until the buffer is full or the file ends. Returns the number of bytes.

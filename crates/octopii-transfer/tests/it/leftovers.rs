@@ -220,7 +220,13 @@ async fn directory_that_a_running_transfer_uses_is_not_replaced() {
 
         fs::remove_dir_all(scene.source().join("d")).unwrap();
         put(&scene.source(), "d", b"new");
-        let receipt = scene.execute(&Node::new(9), scene.plan()).await.remove(0).unwrap();
+        let receipt = scene
+            .execute(&Node::new(9), scene.plan())
+            .await
+            .remove(0)
+            .unwrap_err()
+            .into_receipt()
+            .unwrap();
         assert_eq!(receipt.failures().len(), 1, "use {n}");
         assert!(scene.peers[0].inbox().join("source/d").is_dir(), "use {n}");
     }
@@ -352,7 +358,13 @@ async fn file_that_does_not_fit_costs_no_other_file_its_progress() {
     for (n, part) in content(SIZE).chunks(SIZE / 64).enumerate() {
         put(&scene.source(), &format!("a{n}"), part);
     }
-    let receipt = scene.execute(&Node::new(9), scene.plan()).await.remove(0).unwrap();
+    let receipt = scene
+        .execute(&Node::new(9), scene.plan())
+        .await
+        .remove(0)
+        .unwrap_err()
+        .into_receipt()
+        .unwrap();
     assert_ne!(receipt.failures(), []);
     assert_eq!(receipt.resumed, CHECKPOINT as u64);
 }

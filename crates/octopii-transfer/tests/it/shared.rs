@@ -23,7 +23,7 @@ fn shared_directories_show_nothing_outside_and_no_hidden_files() {
     let home = tempfile::tempdir().unwrap();
     let root = home.path().join("root");
     put(&root, "a/b", b"content");
-    put(&root, ".octopii-0.part", b"partial");
+    put(&root, ".octopii-0.new", b"partial");
     put(&root, ".octopii-trees/1/x", b"partial");
     put(home.path(), "secret", b"secret");
     symlink("../secret", root.join("link")).unwrap();
@@ -38,7 +38,7 @@ fn shared_directories_show_nothing_outside_and_no_hidden_files() {
         "a/../../secret",
         "up/secret",
         "up/root/a/b",
-        ".octopii-0.part",
+        ".octopii-0.new",
         ".octopii-trees/1/x",
         "a/b/c",
         "a\0",

@@ -20,8 +20,8 @@ use self::mounts::EnteredMounts;
 use super::errno::common_code;
 use super::file::{RealFile, set_attributes_of};
 use super::inode::status_of;
-use super::no_links::CAUTIOUS;
-use super::system::{DirAccess, LookupScope, MountId, system};
+use super::system::{CAUTIOUS, DirAccess, LookupScope, MountId, system};
+use crate::dir::UNFINISHED_DIR_MODE;
 use crate::real::system::inodes;
 use crate::{
     Attributes, EntryKind, FileHandle, LockGuard, NOTE, Names, OpenMode, SpecialFile, Status,
@@ -306,6 +306,13 @@ impl VfsDir for RealDir {
         self.with_parent(path, |dir, name| inodes().open_inode(dir, name))
     }
 
+    fn acl(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
+        if path.as_os_str().is_empty() {
+            return Ok(inodes().acl(self.fd.as_fd(), OsStr::new("."))?);
+        }
+        self.with_parent(path, |dir, name| inodes().acl(dir, name))
+    }
+
     fn created(&self, path: &Path) -> io::Result<Option<Timestamp>> {
         if path.as_os_str().is_empty() {
             return Ok(system().created(self.fd.as_fd(), OsStr::new(""))?);
@@ -413,6 +420,16 @@ impl VfsDir for RealDir {
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         self.with_parent(path, |dir, name| rustix::fs::mkdirat(dir, name, Mode::RWXU))
+    }
+
+    fn create_unfinished_dir(&self, path: &Path) -> io::Result<()> {
+        let mode = Mode::from_raw_mode(UNFINISHED_DIR_MODE as RawMode);
+        self.with_parent(path, |dir, name| rustix::fs::mkdirat(dir, name, mode))?;
+        // Other systems ignore the sticky bit of a new directory.
+        if !cfg!(target_os = "linux") {
+            self.set_attributes(path, UNFINISHED_DIR_MODE, None)?;
+        }
+        Ok(())
     }
 
     fn read_link(&self, path: &Path) -> io::Result<OsString> {

@@ -105,6 +105,10 @@ impl VfsFile for RealFile {
         Ok(Some(self.0.metadata()?.mode() & 0o7777))
     }
 
+    fn acl(&self) -> io::Result<Option<Vec<u8>>> {
+        Ok(super::inode::acl(|name, buffer| rustix::fs::fgetxattr(&self.0, name, buffer))?)
+    }
+
     fn inode(&self) -> io::Result<Box<dyn VfsInode>> {
         Ok(inodes().inode_of(self.0.try_clone()?.into()))
     }

@@ -8,6 +8,7 @@ use rustix::fs::{FileType, Gid, Mode, RawMode, Stat, Timespec, Timestamps, Uid, 
 use rustix::io::Errno;
 
 use super::errno::common_code;
+use crate::acl::ACCESS_ACL;
 use crate::{Attributes, EntryKind, ExtendedAttributes, SpecialFile, Status, Timestamp};
 
 /// Linux limits the list of names, and each value, to this number of bytes.
@@ -36,6 +37,16 @@ pub(super) fn extended_attributes(
     }
     all.sort_unstable();
     Ok(all)
+}
+
+/// Reads an access ACL, with the call that gets the value of an extended attribute.
+pub(super) fn acl(
+    get: impl Fn(&str, &mut [u8]) -> Result<usize, Errno>,
+) -> Result<Option<Vec<u8>>, Errno> {
+    match read(|buffer| get(ACCESS_ACL, buffer)).map_err(common_code) {
+        Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::NOSYS) => Ok(None),
+        acl => acl.map(Some),
+    }
 }
 
 /// Reads a list of names or a value. Tries small buffers first, because the kernel allocates as
@@ -107,6 +118,7 @@ pub(super) fn status_of(stat: &Stat) -> Status {
         owner: Some((stat.st_uid, stat.st_gid)),
         links: stat.st_nlink as _,
         special,
+        changed: Some(Timestamp { seconds: stat.st_ctime, nanoseconds: stat.st_ctime_nsec as u32 }),
     }
 }
 

@@ -13,7 +13,8 @@ use rustix::io::Errno;
 
 use super::errno::common_code;
 use super::file::{RealFile, write_uncached};
-use super::no_links::{CAUTIOUS, open_without_links};
+use super::no_links::open_without_links;
+use super::system::CAUTIOUS;
 use super::system::system;
 use crate::staging::{is_partial, is_staged};
 use crate::{FileHandle, FileLayer, LockGuard, VfsFile};

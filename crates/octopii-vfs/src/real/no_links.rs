@@ -8,13 +8,9 @@ use std::path::Path;
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::io::Errno;
 
+use super::system::CAUTIOUS;
 use super::system::system;
 use crate::OpenMode;
-
-/// Flags for opening a file in a place where others can write. With `NONBLOCK`, a pipe does not
-/// wait for its other end.
-pub(super) const CAUTIOUS: OFlags =
-    OFlags::NOFOLLOW.union(OFlags::CLOEXEC).union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
 
 impl OpenMode {
     pub(super) fn flags(self) -> OFlags {

@@ -20,6 +20,11 @@ use rustix::io::Errno;
 
 use crate::{Names, SpecialFile, Timestamp, VfsInode};
 
+/// Flags for opening a file in a place where others can write. With `NONBLOCK`, a pipe does not
+/// wait for its other end.
+pub(super) const CAUTIOUS: OFlags =
+    OFlags::NOFOLLOW.union(OFlags::CLOEXEC).union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
+
 /// Returns the back end in use.
 #[cfg(target_os = "linux")]
 pub(super) fn system() -> &'static dyn SystemCalls {
@@ -103,6 +108,12 @@ pub(super) trait SystemCalls: Sync {
 
     /// Opens an entry of any kind and mode. Opens no device.
     fn open_inode(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Box<dyn VfsInode>, Errno>;
+
+    /// Reads the access ACL of a file or directory.
+    fn acl(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Option<Vec<u8>>, Errno> {
+        let entry = rustix::fs::openat(dir, name, OFlags::RDONLY | CAUTIOUS, Mode::empty())?;
+        super::inode::acl(|name, buffer| rustix::fs::fgetxattr(&entry, name, buffer))
+    }
 
     /// Returns the inode of an open file or directory.
     fn inode_of(&self, fd: OwnedFd) -> Box<dyn VfsInode>;

@@ -511,9 +511,13 @@ impl DiskState {
 
     // --- Helpers ---
 
-    pub(super) fn add_node(&mut self, mut node: SimInode) -> Ino {
-        let (ino, mode) =
-            (self.next_ino, if matches!(node, SimInode::File(_)) { 0o600 } else { 0o700 });
+    pub(super) fn add_node(&mut self, node: SimInode) -> Ino {
+        let mode = if matches!(node, SimInode::File(_)) { 0o600 } else { 0o700 };
+        self.add_node_with_mode(node, mode)
+    }
+
+    pub(super) fn add_node_with_mode(&mut self, mut node: SimInode, mode: u32) -> Ino {
+        let ino = self.next_ino;
         if let Some(stamp) = node.stamp_mut() {
             *stamp = Stamp::new(mode, stamp::time(self.clock));
         }

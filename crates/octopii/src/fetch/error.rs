@@ -8,10 +8,11 @@ use octopii_transfer::{FailureCode, Refusal, TransferError};
 use octopii_transport::ConnectError;
 
 use super::message::refusal_of;
+use super::request::Fetched;
 use crate::released_text::quotes_escaped_name;
 
-/// Error of [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) and of listing shared files. Nothing
-/// exists under the final name.
+/// Error of [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) and of listing shared files. A file
+/// then does not exist under its final name.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum FetchError {
@@ -45,9 +46,21 @@ pub enum FetchError {
     /// The fetch did not finish within its time limit.
     #[error("the fetch did not finish within {0:?}: allow more time")]
     Timeout(Duration),
+    /// Entries of a directory have failed, and [`Fetched::tree`] lists them. All others are durable.
+    #[error("{}", .0.tree.as_ref().map(|tree| tree.describe_failures()).unwrap_or_default())]
+    Incomplete(Box<Fetched>),
 }
 
 impl FetchError {
+    /// Returns the result of an [`Incomplete`](Self::Incomplete) directory, and any other error
+    /// unchanged. Pass it to [`Result::or_else`] to accept a copy with failed entries.
+    pub fn into_fetched(self) -> Result<Fetched, Self> {
+        match self {
+            Self::Incomplete(fetched) => Ok(*fetched),
+            other => Err(other),
+        }
+    }
+
     /// Returns whether the same fetch can continue later.
     pub(super) fn is_interruption(&self) -> bool {
         match self {
@@ -124,6 +137,11 @@ impl From<FetchError> for Status {
             FetchError::Interrupted { .. } => Self::new(Code::Unknown, ""),
             FetchError::Transfer(error) => error.into(),
             FetchError::Timeout(_) => Self::new(Code::DeadlineExceeded, ""),
+            FetchError::Incomplete(fetched) => {
+                fetched.tree.map_or(Self::new(Code::Unknown, ""), |tree| {
+                    TransferError::Incomplete(tree).into()
+                })
+            }
             FetchError::NoPeer(errors) => {
                 let statuses = errors.into_iter().map(|(_, error)| Self::from(error));
                 let weightiest = statuses.min_by_key(|status| {

@@ -29,7 +29,7 @@ pub fn decode_fetch_message(bytes: &[u8]) -> bool {
         return pull || watch || changes.is_some();
     };
     let mut report = report();
-    Summary::complete(Some(summary), &mut report);
+    Summary::complete(Some(summary), &mut report, true);
     assert!(
         report.failed >= report.omitted.max(1) && report.failures.len() as u64 <= report.failed
     );

@@ -217,9 +217,9 @@ impl Summary {
     pub(super) fn of(receipt: &Receipt) -> Self {
         let (failed, omitted) =
             receipt.tree.as_ref().map_or((0, 0), |tree| (tree.failed, tree.omitted));
-        // A watch needs the vanished entries, so omitted links must not take their room.
+        // A watch needs the vanished entries, so links must not take their room.
         let is_minor = |entry: &&FailedEntry| {
-            is_omitted(entry) && entry.error.reason != FailureReason::Vanished
+            matches!(entry.error.reason, FailureReason::Link | FailureReason::UnsupportedType)
         };
         let (omissions, others): (Vec<_>, Vec<_>) = receipt.failures().iter().partition(is_minor);
         let failures = others.into_iter().chain(omissions).take(MAX_FAILURES).map(|entry| {
@@ -257,13 +257,24 @@ impl Summary {
 
     /// Completes the report of the receiver. Without a summary, it has only the entries of the
     /// manifest, and all stored bytes count as sent.
-    pub(crate) fn complete(summary: Option<Self>, report: &mut TreeReport) {
-        let Some(summary) = summary else {
-            report.sent_bytes = report.stored_bytes;
-            report.omitted =
-                report.failures.iter().filter(|entry| is_omitted(entry)).count() as u64;
-            return;
-        };
+    pub(crate) fn complete(summary: Option<Self>, report: &mut TreeReport, wants_links: bool) {
+        report.sent_bytes = report.stored_bytes;
+        report.omitted = report.failed;
+        if let Some(summary) = summary {
+            Self::add_to(summary, report);
+        }
+
+        // A share before version 0.2.0 has one reason for all links, and counts them as omitted.
+        for entry in &mut report.failures {
+            if entry.error.reason == FailureReason::Link && !wants_links {
+                entry.error.reason = FailureReason::UnsupportedType;
+            }
+        }
+        let errors = report.errors().filter(|entry| !entry.error.reason.is_omission()).count();
+        report.omitted = report.omitted.min(report.failed.saturating_sub(errors as u64));
+    }
+
+    fn add_to(summary: Self, report: &mut TreeReport) {
         report.sent_bytes = summary.sent_bytes;
         report.resumed_bytes = summary.resumed_bytes.min(report.stored_bytes);
         // Some failures have no entry in the manifest.
@@ -291,13 +302,6 @@ impl Summary {
             }
         }
     }
-}
-
-fn is_omitted(entry: &FailedEntry) -> bool {
-    matches!(
-        entry.error.reason,
-        FailureReason::Link | FailureReason::UnsupportedType | FailureReason::Vanished
-    )
 }
 
 /// Request of [`WATCH`]. Its responses are [`Changes`].

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii_transfer::internal::predict_new_owner;
+use octopii_transfer::internal::check_replaceable;
 use octopii_transfer::{
     Destination, Digest, EntryOutcome, Existing, FailureCode, Location, Offer, Pipe, ReceivePolicy,
     ReceivedChunk, ReceivedTree, Refusal, Transfer, TransferError, TransferId, TransferPlan,
@@ -149,7 +149,8 @@ impl ExpectedFetchGuard {
                 Err(Refusal::new(FailureCode::Exists, "only regular files are replaced"))
             }
             Existing::Replace if !is_equal && !plan.archive() => {
-                predict_new_owner(&*self.receiver.vfs, &file);
+                let refusal = |error: TransferError| Refusal::rejected(error.to_string());
+                check_replaceable(&*self.receiver.vfs, &file).map_err(refusal)?;
                 Ok(PredictedFile { path, existing, is_equal })
             }
             _ => Ok(PredictedFile { path, existing, is_equal }),
@@ -330,6 +331,10 @@ impl ReceivePolicy for FetchReceiver {
         self.find(offer.id, &offer.peer).is_some_and(|expected| expected.plan.archive())
     }
 
+    fn takes_source_mode(&self, offer: &Offer) -> Option<bool> {
+        Some(self.find(offer.id, &offer.peer)?.plan.source_modes())
+    }
+
     fn required_digest(&self, offer: &Offer) -> Option<Digest> {
         self.find(offer.id, &offer.peer)?.digest
     }
@@ -388,6 +393,7 @@ impl TreePolicy for FetchReceiver {
                 terms.earlier_copy =
                     possible_copy.map(|(dir, name)| Self::tree_at(dir, name, plan));
                 terms.stored_files.clone_from(&to.stored_files);
+                terms.precedence = Some(plan.precedence());
                 terms.exclude = plan.exclude().clone();
                 terms.refuses_empty_source = !plan.force();
                 terms.link_dest.clone_from(plan.link_dest());

@@ -46,7 +46,13 @@ impl IntoFuture for Fetch {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.run().await })
+        Box::pin(async move {
+            let fetched = self.run().await?;
+            if fetched.tree.as_ref().is_some_and(|tree| tree.has_errors()) {
+                return Err(FetchError::Incomplete(Box::new(fetched)));
+            }
+            Ok(fetched)
+        })
     }
 }
 
@@ -264,7 +270,7 @@ impl Fetch {
                  its copy can mix versions");
         }
         if let Some(report) = &mut tree {
-            Summary::complete(reports.summary.take(), report);
+            Summary::complete(reports.summary.take(), report, self.plan.links());
         } else if reports.summary.as_ref().is_some_and(Summary::is_mixed) {
             tracing::warn!(target: "octopii::advice", "{}: {MIXED}", octopii_transfer::display_path(&path));
         }

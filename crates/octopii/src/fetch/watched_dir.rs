@@ -11,7 +11,7 @@ use octopii_transfer::Exclude;
 use octopii_transfer::internal::CopyLinks;
 use octopii_transport::{Backoff, Executor};
 use octopii_vfs::internal::{Mount, MountHistory};
-use octopii_vfs::{ChangedDirs, DirWatcher, RealVfs};
+use octopii_vfs::{ChangedDirs, DirWatcher, RealVfs, Vfs};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -71,6 +71,8 @@ impl UnsentChanges {
 
 /// A local directory that is watched.
 pub(crate) struct WatchedDir {
+    /// Resolves the path, and can refuse a symlink in it.
+    vfs: Arc<dyn Vfs>,
     /// Absolute path. The watch follows when a symbolic link in it gets another target.
     path: PathBuf,
     target: Mutex<WatchTarget>,
@@ -104,6 +106,7 @@ struct DirIdentity {
 
 impl WatchedDir {
     pub(crate) fn new(
+        vfs: Arc<dyn Vfs>,
         path: PathBuf,
         mounts: Arc<MountHistory>,
         exclude: Exclude,
@@ -112,6 +115,7 @@ impl WatchedDir {
     ) -> Self {
         Self {
             target: Mutex::new(WatchTarget { path: path.clone(), device: None }),
+            vfs,
             path,
             mounts,
             exclude,
@@ -229,8 +233,9 @@ impl WatchedDir {
 
     async fn identify(&self) -> io::Result<DirIdentity> {
         let path = self.path.clone();
+        let vfs = Arc::clone(&self.vfs);
         let identifying = move || {
-            let real_path = path.canonicalize()?;
+            let real_path = vfs.canonicalize(&path)?;
             let found = real_path.metadata()?;
             Ok(DirIdentity { real_path, device: found.dev(), inode: found.ino() })
         };
@@ -280,6 +285,7 @@ mod tests {
     async fn caught_up_watch_has_the_latest_change() {
         let (home, unsent) = (tempfile::tempdir().unwrap(), [Arc::<UnsentChanges>::default()]);
         let dir = WatchedDir::new(
+            RealVfs::shared(),
             home.path().to_owned(),
             Arc::default(),
             Exclude::default(),

@@ -229,10 +229,10 @@ impl Releases {
 fn temporary_name(destination: &OsStr) -> PathBuf {
     let start: String = destination.to_string_lossy().chars().take(50).collect();
     if destination == start.as_str() {
-        return format!(".octopii-get-{start}").into();
+        return format!(".octopii-get-{start}.new").into();
     }
     let digest = Digest::of(destination.as_encoded_bytes()).to_string();
-    format!(".octopii-get-{start}-{}", &digest[..16]).into()
+    format!(".octopii-get-{start}-{}.new", &digest[..16]).into()
 }
 
 #[cfg(test)]
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn each_destination_has_its_own_temporary_name() {
-        assert_eq!(temporary_name("site".as_ref()), Path::new(".octopii-get-site"));
+        assert_eq!(temporary_name("site".as_ref()), Path::new(".octopii-get-site.new"));
 
         let start = "🐙".repeat(60);
         let blue = temporary_name(format!("{start}-blue").as_ref());

@@ -11,6 +11,7 @@ use futures_util::stream::{BoxStream, try_unfold};
 use octopii_macros::compile_once;
 use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Status};
+use octopii_transfer::internal::is_own_name;
 use octopii_transfer::{Digest, display_path};
 use octopii_transport::Executor;
 use octopii_transport::internal::WorkClass;
@@ -19,7 +20,7 @@ use octopii_vfs::{DirHandle, EntryKind, FileHandle, OpenMode};
 use super::handle::find;
 use crate::Guest;
 use crate::fetch::sharing::download::Download;
-use crate::release::local::manifest::{self, ManifestEntry, ManifestEntryKind, OWN_NAMES};
+use crate::release::local::manifest::{self, ManifestEntry, ManifestEntryKind};
 use crate::release::local::repository::{FILES, MANIFEST, installed};
 use crate::service::slots::RequestSlot;
 
@@ -130,8 +131,7 @@ impl HeldVersion {
     pub async fn file(self, path: Vec<u8>) -> Result<Download, Status> {
         let Self { version, manifest, files, executor, slot: _slot, .. } = self;
         let open = move |executor| {
-            let is_plain =
-                |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.starts_with(OWN_NAMES);
+            let is_plain = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !is_own_name(name);
             let at = Path::new(OsStr::from_bytes(&path));
             let is_valid = path.split(|it| *it == b'/').all(is_plain);
             let shown = display_path(at).to_string();

@@ -26,8 +26,8 @@ pub struct All<P> {
 /// A transfer of a file, a directory or memory. It starts when it is awaited.
 ///
 /// After `Ok`, the receiver has computed the same SHA-256 and has stored everything durably under
-/// its final name. For a directory, [`Receipt::failures`] lists the entries that could not be sent.
-/// They do not cause an error, so check [`Receipt::is_complete`].
+/// its final name. If entries of a directory fail, the others still arrive, and
+/// [`TransferError::Incomplete`] has the report.
 ///
 /// An interrupted transfer of a file resumes when it is repeated. A repeated transfer of a
 /// directory sends only the changes. Dropping the future cancels the transfer.

@@ -90,6 +90,9 @@ macro_rules! shared_setters {
             /// In a fetch, the peer must [allow it](super::SharedPath::archive). The peer can then
             /// create set-id programs and symlinks to any path in the destination.
             archive() => set_archive(true);
+            /// Gives existing files and directories the permissions of their source. Default: their
+            /// group and other users gain none, except to execute a file that they can read.
+            perms() => set_source_modes(true);
             /// Transfers a file even if a program keeps rewriting it, and warns about it. The copy
             /// contains the bytes as they were read. See
             /// [`TransferPlan::allow_changing`](super::TransferPlan::allow_changing). A fetch needs
@@ -147,9 +150,13 @@ impl<To> Transfer<To> {
         /// Minimum acknowledgement level of a file. Default: durable for a file, verified for
         /// memory. Directories are always durable.
         ack(level: AckLevel) => set_ack(Some(level));
-        /// Also sends symbolic links that cannot point outside the directory. The receiver must
-        /// allow it. Only for directories.
-        links() => set_links(true).set_only_directory(true);
+        /// Also sends the symbolic links that can point outside the directory, which needs a
+        /// [privileged](super::TreeInbox::privileged) receiver. With [`delete`](Self::delete), a
+        /// symlink can then replace a file, or a directory with content. Default: such links fail.
+        /// Only for directories.
+        links() => set_links(true).set_explicit_links(true).set_only_directory(true);
+        /// Omits all symbolic links.
+        no_links() => set_links(false);
         /// Identifies this directory at the receiver, which updates a directory only from the same
         /// source. Default: this machine and the path. Only for directories.
         source_id(id: impl Into<String>) => set_source_id(Some(id.into())).set_only_directory(true);
@@ -198,9 +205,10 @@ impl Fetch {
         /// both inside a directory, and [replaces a file](crate::OctopiiNode::fetch) whose path you
         /// have named. In any case, a file that this node already has under the name is not sent.
         existing(existing: Existing) => set_existing(existing);
-        /// Whether to create the symbolic links that cannot point outside the directory. Default:
-        /// yes.
-        links(links: bool) => set_links(links);
+        /// Whether to create the symbolic links that cannot point outside the directory. Any other
+        /// symlink then fails. Default: yes. An explicit `true` also lets [`delete`](Self::delete)
+        /// replace a file, or a directory with content, by a symlink.
+        links(links: bool) => set_links(links).set_explicit_links(links);
         /// Callback for the outcome of every entry of a directory. It runs on a blocking thread of
         /// Octopii, and the fetch waits for it.
         on_entry(callback: impl Fn(&Path, &EntryOutcome) + Send + Sync + 'static)

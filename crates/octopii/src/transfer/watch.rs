@@ -117,8 +117,14 @@ async fn run(
         .set_only_directory(true)
         .set_typed_path(Some(path.clone()))
         .set_missing_disks(MissingDisks::Seen(Arc::clone(&mounts)));
-    let dir =
-        WatchedDir::new(absolute, mounts, plan.exclude().clone(), plan.copy_links(), executor);
+    let dir = WatchedDir::new(
+        node.transfer_service().vfs(),
+        absolute,
+        mounts,
+        plan.exclude().clone(),
+        plan.copy_links(),
+        executor,
+    );
     let unsent: Vec<Arc<UnsentChanges>> = peers.iter().map(|_| Arc::default()).collect();
     let sending = async {
         // Changes during the first transfer are sent after it.
@@ -192,7 +198,7 @@ impl SyncDirection for PushSync<'_> {
             outcome =
                 send_target(self.node, self.dir, vec![Ok(self.peer.clone())], plan).await.pop();
         }
-        match outcome {
+        match outcome.map(|outcome| outcome.or_else(TransferError::into_receipt)) {
             Some(Ok(Receipt { tree: Some(report), .. })) => {
                 // The peer is in sync only if no change waits in the system either.
                 self.dir.caught_up().await;

@@ -12,6 +12,7 @@ mod bulk;
 mod cancellation;
 mod client_failover;
 mod cluster;
+mod complete_copies;
 mod conformance;
 mod cut_off_member;
 mod data_dir;

@@ -207,9 +207,12 @@ async fn checksum_and_links_reach_the_sharing_node() {
         assert_eq!((report.stored, report.failed, report.omitted, report.sent_bytes), (3, 1, 1, 3));
         assert_eq!(files(&home.join("copy")), "a b sub/c");
         let modified = fs::metadata(home.join("site/a")).unwrap().modified().unwrap();
-        put(home, "site/a", b"2");
-        fs::File::open(home.join("site/a")).unwrap().set_modified(modified).unwrap();
-        for (fetch, expected) in [(fetch(), b"1"), (fetch().checksum(), b"2")] {
+        // Otherwise, the sharing node would hash a file that it has written just now.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        fetch().await.unwrap();
+        put(home, "copy/a", b"2");
+        fs::File::open(home.join("copy/a")).unwrap().set_modified(modified).unwrap();
+        for (fetch, expected) in [(fetch(), b"2"), (fetch().checksum(), b"1")] {
             fetch.await.unwrap();
             assert_eq!(fs::read(home.join("copy/link")).unwrap(), expected);
         }

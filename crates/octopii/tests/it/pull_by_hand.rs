@@ -204,7 +204,7 @@ async fn peer_sends_an_archive_only_on_request() {
         std::fs::hard_link(source.join("a"), source.join("b")).unwrap();
         symlink("/outside", source.join("link")).unwrap();
         pair.fetch(&[archive]).await.unwrap_err();
-        pair.fetch(&[PLAIN]).await.unwrap();
+        pair.fetch(&[PLAIN]).await.unwrap_err().into_fetched().unwrap();
         assert_eq!(pair.copies(), "site/a site/b");
         pair.fetch(&[archive]).archive().await.unwrap();
         assert_eq!(copy.join("link").read_link().unwrap(), Path::new("/outside"));

@@ -226,7 +226,7 @@ fn peer_is_not_in_step_while_an_entry_fails() {
         }
         // The receiver is not privileged, and refuses this link.
         symlink("/outside", site.join("bad/link")).unwrap();
-        let mut watch = a.transfer(&site, b.local_addr()).archive().watch().unwrap();
+        let mut watch = a.transfer(&site, b.local_addr()).watch().unwrap();
         let mut next_transfer = async || match next(&mut watch).await {
             WatchEvent::Sent { report, in_step, .. } => (report.stored, in_step),
             event => panic!("{event:?}"),

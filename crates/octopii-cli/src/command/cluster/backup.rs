@@ -75,8 +75,11 @@ async fn save_file(
     }
     // A slow write or sync blocks this task, and an exit would leave the temporary file behind.
     let _writing = MustFinish::begin();
-    let mut file =
-        tempfile::NamedTempFile::with_prefix_in(".octopii-backup-", dir).map_err(failed)?;
+    let mut file = tempfile::Builder::new()
+        .prefix(".octopii-backup-")
+        .suffix(".new")
+        .tempfile_in(dir)
+        .map_err(failed)?;
     let summary =
         with_releases(client, Box::pin(copy_to_file(client, file.as_file_mut())), releases).await?;
     file.as_file().sync_data().map_err(failed)?;

@@ -76,6 +76,12 @@ fn find(pattern: &str, sources: &[PathBuf]) -> Option<SpellingMistake> {
             pattern.replace("\\{", "{").replace('{', "\\{"),
         );
     }
+    if pattern.contains(",*") && !pattern.contains('{') {
+        return mistake(
+            "a comma does not separate patterns: write one option or line for each",
+            pattern.replace(",*", "[,]*"),
+        );
+    }
     let escapes_letter =
         pattern.split('\\').skip(1).any(|rest| rest.starts_with(char::is_alphanumeric));
     if escapes_letter && !pattern.contains("\\\\") {
@@ -106,8 +112,10 @@ impl FilterPatterns {
     pub(super) fn check_has_effect(&self, line: &PatternLine) -> Result<(), Failure> {
         let text = line.text.trim();
         let is_excluded = |name: &str| self.all.matches(Path::new(name), text.ends_with('/'));
+        // Only plain text is an example of what the pattern matches.
+        let is_plain = !text.contains(['[', '\\', '?']) && !text.starts_with("./");
         // Another wildcard can match the `*` itself, as in `?.jpg`.
-        if is_excluded(text) && is_excluded(&text.replace('*', "name")) {
+        if is_plain && is_excluded(text) && is_excluded(&text.replace('*', "name")) {
             return Err(Failure::usage(format!(
                 "{} has no effect, because an earlier --exclude matches it: put it before that \
                  --exclude, or leave it out",

@@ -26,7 +26,7 @@ use crate::plan::patterns::{DirectoryEntries, FilterPatterns, PathKind, Transfer
 use crate::plan::{Plan, list, over_ssh};
 
 /// The options that the source host gets as they are typed.
-const CARRIED: [&str; 26] = [
+const CARRIED: [&str; 28] = [
     "ack",
     "allow-changing",
     "archive",
@@ -43,7 +43,9 @@ const CARRIED: [&str; 26] = [
     "links",
     "max-delete",
     "no-compress",
+    "no-links",
     "no-resume",
+    "perms",
     "progress-events",
     "quiet",
     "quorum",
@@ -233,7 +235,9 @@ impl RemoteSources {
         };
         Permits {
             items: items.iter().filter_map(permit).collect(),
-            links: flags.links || flags.archive,
+            links: !flags.no_links,
+            explicit_links: flags.links,
+            source_modes: flags.perms,
             max_delete: flags.max_delete,
             is_watch: flags.watch,
             link_dest: flags.link_dest.iter().map(OsString::from).collect(),

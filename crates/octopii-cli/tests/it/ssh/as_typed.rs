@@ -264,7 +264,7 @@ fn a_directory_is_restored_only_on_request() {
 fn quiet_prints_each_failure_and_nothing_else() {
     let scene = Scene::new(&["web1"]);
     symlink("/gone", scene.path("stick")).unwrap();
-    symlink("/gone", scene.path("site/link")).unwrap();
+    std::os::unix::net::UnixListener::bind(scene.path("site/socket")).unwrap();
     scene.put("notes", "");
     scene.put("hosts/web1/notes/inner", "");
     let output = scene.run(&["send", "-q", "stick", "notes", "site", "web1:", "web9:"]);
@@ -275,7 +275,7 @@ fn quiet_prints_each_failure_and_nothing_else() {
     assert_eq!(scene.text("hosts/web1/site/index.html"), "index");
     let output = scene.run(&["send", "-q", "--delete", "site/", "web1:"]);
     assert_eq!((succeeded(&output), stderr(&output)), (String::new(), String::new()));
-    assert!(stdout(&scene.run(&["send", "-q", "--strict", "site", "web1:"])).contains("link"));
+    assert!(stdout(&scene.run(&["send", "-q", "--strict", "site", "web1:"])).contains("socket"));
 }
 
 #[test]

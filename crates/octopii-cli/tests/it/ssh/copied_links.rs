@@ -93,8 +93,8 @@ fn content_replaces_the_selected_links() {
         assert_eq!(cache.copy(), "");
         for (options, expected) in [
             ("-a", "alias@ config=config tokenizer@ weights@".to_owned()),
-            ("-l --copy-unsafe-links", format!("alias@ config=config {OUTSIDE}")),
-            ("-aL", everything()),
+            ("--delete --copy-unsafe-links", format!("alias@ config=config {OUTSIDE}")),
+            ("-aL --delete", everything()),
         ] {
             succeeded(&cache.run(options));
             assert_eq!(cache.copy(), expected, "{} {options}", direction.line);
@@ -268,8 +268,9 @@ fn a_share_follows_no_link_and_says_so() {
             "{output:?}"
         );
     }
-    let printed = succeeded(&cache.scene.run(&["get", &source]));
-    assert_eq!(printed.matches("a share never follows symlinks").count(), 2, "{printed}");
+    let output = cache.scene.run(&["get", &source]);
+    failed(&output, 1, "2 entries");
+    assert!(stdout(&output).contains("`-L` their targets (only over ssh)"), "{output:?}");
     assert_eq!(describe(&cache.scene.path("model")), "alias@ config=config");
 }
 
@@ -277,32 +278,13 @@ fn a_share_follows_no_link_and_says_so() {
 fn each_advised_option_works_for_its_link() {
     for direction in DIRECTIONS {
         let cache = Cache::new(direction);
-        cache.link("model/broken", "/missing/target");
-        cache.link("model/lost", "missing");
-        cache.link("model/up", "..");
-        let no_links = if direction.line.starts_with("get") { "--no-links" } else { "" };
-        for (options, omitted) in [(no_links, 6), ("-l", 4)] {
-            let result = objects(&cache.run(&format!("--json {options}"))).pop().unwrap();
-            assert_eq!(result["omitted"], omitted, "{result}");
-            for entry in result["failures"].as_array().unwrap() {
-                let name = entry["path"].as_str().unwrap();
-                let advised: Vec<_> =
-                    entry["message"].as_str().unwrap().split('`').skip(1).step_by(2).collect();
-                assert!(!advised.is_empty(), "{entry}");
-                for option in advised {
-                    fs::remove_dir_all(cache.scene.path(direction.copy)).unwrap();
-                    // For `--no-links`, the advice is to leave it out.
-                    let options = if option == no_links {
-                        String::new()
-                    } else {
-                        format!("{options} {option}")
-                    };
-                    let options = if option == "--archive" { option } else { &options };
-                    cache.run(options);
-                    let copy = cache.scene.path(direction.copy).join(name);
-                    assert!(copy.symlink_metadata().is_ok(), "{option} for {entry}");
-                }
-            }
+        let printed = stdout(&cache.run(""));
+        let advised: Vec<_> = printed.split('`').skip(1).step_by(2).collect();
+        assert!(advised.len() >= 3, "{printed}");
+        for option in advised {
+            fs::remove_dir_all(cache.scene.path(direction.copy)).unwrap();
+            succeeded(&cache.run(option));
+            assert_eq!(cache.copy().contains("weights"), option != "--no-links", "{option}");
         }
     }
 }
@@ -313,10 +295,5 @@ fn a_receiver_names_the_option_that_admits_a_link() {
     let address = crate::free_addresses(1)[0].to_string();
     let _receiver = scene.home.start(&["recv", "inbox", "--bind", &address]);
     let printed = stdout(&scene.run(&["send", "-a", "cache/model", &address]));
-    for (link, option) in [("alias:", "`--links`"), ("weights:", "`--privileged`")] {
-        assert!(
-            printed.lines().any(|line| line.contains(link) && line.contains(option)),
-            "{printed}"
-        );
-    }
+    assert!(printed.contains("`--privileged`") && !printed.contains("alias"), "{printed}");
 }

@@ -88,24 +88,38 @@ fn directory_with_a_failed_file_is_unfinished() {
 }
 
 #[test]
-fn keep_both_warns_of_each_newer_file_that_it_overwrites() {
+fn keep_both_sets_each_edited_file_aside() {
     let scene = scene();
-    for name in ["a", "b", "untouched"] {
-        let path = format!("hosts/web1/data/{name}");
-        scene.put(&path, "draft");
-        fs::File::open(scene.path(path)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    for name in ["b.txt", "saved", "linked", "restored", "untouched"] {
+        scene.put(format!("hosts/web1/data/{name}"), "draft");
     }
     succeeded(&get(&scene, "keep-both"));
     scene.put("dst/data/a", "my edit");
-    scene.put("dst/data/b", "my edit");
-    scene.put("hosts/web1/data/untouched", "a new version");
+    scene.put("dst/data/b.txt", "my edit");
+    scene.put("dst/saved", "my edit");
+    fs::rename(scene.path("dst/saved"), scene.path("dst/data/saved")).unwrap();
+    fs::hard_link(scene.path("dst/data/linked"), scene.path("dst/snapshot")).unwrap();
+    scene.put("dst/data/restored", "my edit");
+    let restored = fs::File::open(scene.path("dst/data/restored")).unwrap();
+    restored.set_modified(std::time::UNIX_EPOCH).unwrap();
+    for name in ["b.txt", "linked", "untouched"] {
+        scene.put(format!("hosts/web1/data/{name}"), "a new version");
+    }
 
-    let output = get(&scene, "keep-both");
-    succeeded(&output);
-    assert_eq!(scene.text("dst/data/a"), "draft");
-    let warnings = stderr(&output);
-    assert!(warnings.contains("data/a is newer") && warnings.contains("data/b is newer"));
-    assert!(warnings.contains("--existing skip") && !warnings.contains("untouched"), "{warnings}");
+    let printed = succeeded(&get(&scene, "keep-both"));
+    assert!(printed.contains("b (edited 1).txt: has the edits"), "{printed}");
+    assert_eq!(
+        [scene.text("dst/data/a"), scene.text("dst/data/b.txt")],
+        ["draft", "a new version"]
+    );
+
+    scene.put("dst/data/a", "my second edit");
+    succeeded(&scene.run(&["get", "--delete", "--existing", "keep-both", "web1:data", "dst/"]));
+    for name in ["a (edited 1)", "b (edited 1).txt", "saved (edited 1)", "restored (edited 1)"] {
+        assert_eq!(scene.text(format!("dst/data/{name}")), "my edit");
+    }
+    assert_eq!(scene.text("dst/data/a (edited 2)"), "my second edit");
+    assert_eq!(fs::read_dir(scene.path("dst/data")).unwrap().count(), 11);
 }
 
 #[test]

@@ -1,35 +1,9 @@
-//! A copy names what it destroys beside the old content, and a limit that stops a file.
-
-use std::os::unix::fs::chown;
+//! A copy names a symlink or a limit that stops a file.
 
 use super::*;
 
 fn all_text(output: &Output) -> String {
     succeeded(output) + &stderr(output)
-}
-
-#[test]
-fn replaced_symlinks_are_named_and_counted() {
-    for (source, copy, line) in [
-        ("site", "hosts/web1/site", ["send", "site", "web1:"]),
-        ("hosts/web1/site", "site", ["get", "web1:site", "./"]),
-    ] {
-        let scene = Scene::empty(&["web1"]);
-        scene.put(format!("{source}/.env"), "development");
-        scene.put(format!("{source}/uploads/.gitkeep"), "");
-        scene.put(format!("{copy}/../shared/.env"), "production");
-        symlink("../shared/.env", scene.path(format!("{copy}/.env"))).unwrap();
-        symlink("../shared", scene.path(format!("{copy}/uploads"))).unwrap();
-
-        for flags in [&["-n"][..], &[]] {
-            let printed = all_text(&scene.run(&[&line, flags].concat()));
-            assert!(printed.contains("site/.env was a symlink"), "{printed}");
-            assert!(printed.contains("the same applies to 1 more\n"), "{printed}");
-            assert_eq!(scene.path(format!("{copy}/uploads")).is_symlink(), !flags.is_empty());
-        }
-        assert_eq!(scene.text(format!("{copy}/../shared/.env")), "production");
-        assert!(!all_text(&scene.run(&line)).contains("warning"));
-    }
 }
 
 #[test]
@@ -49,50 +23,6 @@ fn rsync_replaces_a_symlink_without_a_word() {
     fs::create_dir(scene.path("hosts/web1/site")).unwrap();
     symlink("elsewhere", scene.path("hosts/web1/site/css")).unwrap();
     assert_eq!(all_text(&scene.run(&["rsync", "-a", "site", "web1:"])), "");
-}
-
-#[test]
-#[ignore = "needs root: just system-tests"]
-fn replaced_file_of_another_owner_is_named() {
-    for (source, copy, line) in [
-        ("site", "hosts/web1/site", &["send", "site", "web1:"][..]),
-        ("site", "hosts/web1/site", &["send", "site/a", "web1:site/"]),
-        ("site", "hosts/web1/site", &["send", "site/a", "site/own", "web1:site/"]),
-        ("hosts/web1/site", "site", &["get", "web1:site", "./"]),
-        ("hosts/web1/site", "site", &["get", "web1:site/a", "site/"]),
-    ] {
-        let scene = Scene::empty(&["web1"]);
-        for name in ["a", "own"] {
-            scene.put(format!("{source}/{name}"), "newer");
-            scene.put(format!("{copy}/{name}"), "old");
-        }
-        chown(scene.path(format!("{copy}/a")), Some(33), Some(34)).unwrap();
-
-        for flags in [&["-n"][..], &[]] {
-            let printed = all_text(&scene.run(&[line, flags].concat()));
-            let warning = "a had the owner and group 33:34, and its copy gets 0:0";
-            assert!(printed.contains(warning), "{line:?} {flags:?}: {printed}");
-            assert!(!printed.contains("own had") && !printed.contains("more"), "{printed}");
-        }
-        assert_eq!(scene.text(format!("{copy}/a")), "newer");
-    }
-}
-
-#[test]
-#[ignore = "needs root: just system-tests"]
-fn owner_that_stays_or_was_asked_for_causes_no_warning() {
-    let scene = Scene::new(&["web1"]);
-    scene.put("hosts/web1/site/index.html", "old");
-    // A new file gets the group of this directory.
-    for path in ["hosts/web1/site", "hosts/web1/site/index.html"] {
-        chown(scene.path(path), None, Some(34)).unwrap();
-    }
-    fs::set_permissions(scene.path("hosts/web1/site"), fs::Permissions::from_mode(0o2755)).unwrap();
-    for flags in [&["-n"][..], &[], &["-a"]] {
-        scene.put("site/index.html", format!("{flags:?}"));
-        let printed = all_text(&scene.run(&[&["send", "site", "web1:"], flags].concat()));
-        assert!(!printed.contains("warning"), "{flags:?}: {printed}");
-    }
 }
 
 #[test]

@@ -164,27 +164,6 @@ fn missing_source_says_that_nothing_was_sent() {
 }
 
 #[test]
-fn warning_names_each_file_of_the_user_with_a_reserved_name() {
-    let scene = Scene::new(&["web1"]);
-    let users = [".octopii-node1.toml", ".octopii-2.pem"];
-    for name in users.iter().chain(&[".octopii-3f-0.new", ".octopii-excluded1"]) {
-        scene.put(format!("site/{name}"), "");
-    }
-    for line in [
-        "send site web1:a/",
-        "get web1:../../site b/",
-        "rsync -a site web1:c/",
-        "rsync -a web1:../../site d/",
-        "send site web1:e --release",
-    ] {
-        let output = scene.line(&format!("{line} --exclude=*excluded1"));
-        let printed = succeeded(&output) + &stderr(&output);
-        assert!(users.iter().all(|name| printed.contains(name)), "{line}: {printed}");
-        assert!(!printed.contains(".new") && !printed.contains("excluded1"), "{line}: {printed}");
-    }
-}
-
-#[test]
 fn a_missing_permission_is_foreseen_and_does_not_blame_the_disk() {
     let scene = Scene::new(&["web1"]);
     scene.drop_privileges();

@@ -12,9 +12,13 @@
 //! 4. The timeout limits the silence of a host, but no question. A silent host is named.
 //! 5. A slow host delays no fast one. A release switches only when every host has it.
 //! 6. The summary agrees with what the hosts have.
+//! 7. Success means that everything has arrived. After a failed entry, all others have.
+//! 8. An existing entry keeps its type, its owner and its protection.
+//! 9. A copy grants nobody more than its source, at any moment.
 
 mod case;
 mod disk;
+mod existing;
 mod files;
 mod fleet;
 mod jobs;

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii::transfer::{Existing, InboxPolicy, SharedPath, TreeInbox, TreeReport};
-use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime};
+use octopii::transfer::{Existing, FetchError, InboxPolicy, SharedPath, TreeInbox, TreeReport};
+use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, TransferError};
 use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Rng, Scenario, Trace};
 use octopii_transport::internal::{BulkRoute, MemoryLink};
@@ -329,6 +329,8 @@ impl Machines {
         macro_rules! with_options {
             ($transfer:expr) => {{
                 let it = $transfer.retries(options.retries).compress(options.compress.then_some(1));
+                // The older copy has random modes.
+                let it = it.perms();
                 let it = if options.delete { it.delete().force() } else { it };
                 let it = if options.archive { it.archive() } else { it };
                 let it = if options.checksum { it.checksum() } else { it };
@@ -342,13 +344,16 @@ impl Machines {
             if options.fetch {
                 let fetch = receiver
                     .fetch(sender.local_addr(), "tree", "/copy/")
-                    .existing(Existing::Replace);
-                let fetched = with_options!(fetch).await.map_err(|e| e.to_string())?;
+                    .existing(Existing::Replace)
+                    .links(true);
+                let fetched = with_options!(fetch).await.or_else(FetchError::into_fetched);
+                let fetched = fetched.map_err(|e| e.to_string())?;
                 Ok((fetched.tree, fetched.resumed == fetched.bytes))
             } else {
                 let push =
                     sender.transfer(Path::new(SOURCE), receiver.local_addr()).purpose("copy");
                 let receipt = with_options!(if is_tree { push.links() } else { push }).await;
+                let receipt = receipt.or_else(TransferError::into_receipt);
                 receipt.map(|it| (it.tree, it.sent_bytes == 0)).map_err(|e| e.to_string())
             }
         };

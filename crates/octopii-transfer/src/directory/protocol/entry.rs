@@ -48,7 +48,12 @@ pub(crate) enum ManifestEntry {
     /// Start of a directory. Its content and its `End` follow.
     ///
     /// The receiver ignores an optional directory that it does not have.
-    Directory { name: Vec<u8>, is_optional: bool },
+    Directory {
+        name: Vec<u8>,
+        is_optional: bool,
+        /// Permission bits and sticky bit, for a receiver that wants a description of the source.
+        mode: Option<u16>,
+    },
     /// Start of a directory, in the order of rsync. The first entry is then the root, with an empty
     /// name.
     Begin { name: Vec<u8>, inode: Inode },
@@ -124,8 +129,14 @@ pub(crate) fn put_entry(out: &mut Vec<u8>, entry: &ManifestEntry, format: PageFo
             extend(out, digest.is_some(), inode);
             put(out, &[digest]);
         }
-        ManifestEntry::Directory { name, is_optional } => {
-            put(out, &[&if *is_optional { 9_u8 } else { 2 }, &LengthPrefixedName(name)]);
+        ManifestEntry::Directory { name, is_optional, mode } => {
+            let kind: u8 = match (mode, is_optional) {
+                (None, false) => 2,
+                (None, true) => 9,
+                (Some(_), false) => 11,
+                (Some(_), true) => 12,
+            };
+            put(out, &[&kind, &LengthPrefixedName(name), mode]);
         }
         ManifestEntry::End { mode, modified, is_incomplete, inode } => {
             put(out, &[&3_u8, mode, modified]);
@@ -183,9 +194,11 @@ impl BodyReader<'_> {
                 let digest = if has_digest { Some(Digest(self.array()?)) } else { None };
                 ManifestEntry::File { name, size, mode, modified, digest, inode }
             }
-            kind @ (2 | 9) => {
-                ManifestEntry::Directory { name: self.name()?, is_optional: kind == 9 }
-            }
+            kind @ (2 | 9 | 11 | 12) => ManifestEntry::Directory {
+                name: self.name()?,
+                is_optional: matches!(kind, 9 | 12),
+                mode: (kind >= 11).then(|| self.directory_mode()).transpose()?,
+            },
             3 => {
                 let mode = self.mode()?;
                 let modified = self.time()?;

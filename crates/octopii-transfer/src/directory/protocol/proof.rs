@@ -9,11 +9,16 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use super::removed::plain_path;
-use super::{PAGE_BYTES, RECORDS, Tag, encode, message};
+use super::{PAGE_BYTES, RECORDS, SourceStamp, Tag, encode, message};
 use crate::protocol::framing::{Malformed, decode, flags};
 
 /// Maximum number of marks that fit into a message.
 pub(crate) const MAX_MARKS: usize = 400;
+
+/// Flags of a welcome.
+const FLAG_OMITTED_DIGESTS: u8 = 1;
+const FLAG_DESCRIPTION: u8 = 2;
+const FLAG_COPIED: u8 = 4;
 
 /// Start of an exclude message that is a greeting. For earlier receivers, it is a comment.
 const SOURCE: &str = "#octopii:source ";
@@ -29,6 +34,9 @@ pub(crate) struct GreetingMessage {
     pub(crate) sends_digests: bool,
     /// Whether the sender can omit the digests of the files in a chunk of packs.
     pub(crate) can_omit_digests: bool,
+    /// Whether the sender can send a [`SourceMessage`](super::SourceMessage), and the mode of a
+    /// directory at its start.
+    pub(crate) can_describe_source: bool,
     /// Marks of the source, and then of directories that hold it or another source.
     pub(crate) marks: Vec<u64>,
     /// Marks of the sources from which no patterns or list leave anything out.
@@ -36,12 +44,16 @@ pub(crate) struct GreetingMessage {
 }
 
 pub(crate) fn greeting(message: &GreetingMessage) -> Bytes {
-    let GreetingMessage { reports_corrections, sends_digests, can_omit_digests, marks, whole } =
-        message;
+    let GreetingMessage { marks, whole, .. } = message;
     let numbers = [marks.len() as u64].into_iter().chain(marks.iter().chain(whole).copied());
     let numbers: String =
         numbers.flat_map(|number| [" ".to_owned(), format!("{number:x}")]).collect();
-    let flags = flags(&[(*reports_corrections, 1), (*sends_digests, 2), (*can_omit_digests, 4)]);
+    let flags = flags(&[
+        (message.reports_corrections, 1),
+        (message.sends_digests, 2),
+        (message.can_omit_digests, 4),
+        (message.can_describe_source, 8),
+    ]);
     encode(Tag::Exclude, &[&format!("{SOURCE}{flags:x}{numbers}").as_bytes()])
 }
 
@@ -60,35 +72,48 @@ pub(crate) fn decode_greeting(body: &[u8]) -> Option<GreetingMessage> {
         reports_corrections,
         sends_digests,
         can_omit_digests,
+        can_describe_source: flags & 8 != 0,
         marks: marks.into(),
         whole: whole.into(),
     })
 }
 
 /// The answer to a [`GreetingMessage`].
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WelcomeMessage {
     /// Mark of the destination.
     pub(crate) destination: u64,
     /// Only if the greeting has offered that, because senders before 0.1.5 refuse the longer
     /// message.
     pub(crate) accepts_omitted_digests: bool,
+    /// Whether the sender must describe its source. Only if the greeting has offered that.
+    pub(crate) wants_description: bool,
+    /// What the existing files are a copy of. `None` if the receiver has none to compare.
+    pub(crate) copied: Option<SourceStamp>,
 }
 
-pub(crate) fn welcome(
-    WelcomeMessage { destination, accepts_omitted_digests }: WelcomeMessage,
-) -> Bytes {
-    encode(Tag::Welcome, &[&destination, &accepts_omitted_digests.then_some(1_u8)])
+pub(crate) fn welcome(welcome: WelcomeMessage) -> Bytes {
+    let flags = flags(&[
+        (welcome.accepts_omitted_digests, FLAG_OMITTED_DIGESTS),
+        (welcome.wants_description, FLAG_DESCRIPTION),
+        (welcome.copied.is_some(), FLAG_COPIED),
+    ]);
+    let flags = if flags == 0 { None } else { Some(flags) };
+    encode(Tag::Welcome, &[&welcome.destination, &flags, &welcome.copied])
 }
 
 pub(crate) fn decode_welcome(body: &[u8]) -> Result<WelcomeMessage, Malformed> {
     decode(body, |r| {
         let destination = r.u64()?;
-        let accepts_omitted_digests = !r.0.is_empty();
-        if accepts_omitted_digests && r.u8()? != 1 {
-            return Err(Malformed("the receiver's welcome has an unknown flag"));
-        }
-        Ok(WelcomeMessage { destination, accepts_omitted_digests })
+        let known = FLAG_OMITTED_DIGESTS | FLAG_DESCRIPTION | FLAG_COPIED;
+        let unknown = "the receiver's welcome has an unknown flag";
+        let flags = if r.0.is_empty() { 0 } else { r.flags(known, unknown)? };
+        Ok(WelcomeMessage {
+            destination,
+            accepts_omitted_digests: flags & FLAG_OMITTED_DIGESTS != 0,
+            wants_description: flags & FLAG_DESCRIPTION != 0,
+            copied: (flags & FLAG_COPIED != 0).then(|| r.source_stamp()).transpose()?,
+        })
     })
 }
 

@@ -21,7 +21,6 @@ use super::hidden_files::kind::RootKind;
 use super::hidden_files::owner::WriteRequest;
 use super::incoming_files::{ProgressObserver, TreeSession, TreeSessionGuard, VerifiedLargeFile};
 use super::policy::{TreeOffer, TreePolicy};
-use super::publisher::Publisher;
 use super::session::{AcceptedTree, receive};
 use super::target_dir::{TargetDir, confirm_earlier_copy};
 use crate::directory::IncomingTrees;
@@ -173,12 +172,11 @@ async fn admit(
         tracing::debug!(%id, "cannot receive a directory: {e}");
         e.to_peer()
     })?;
-    root.publisher = Publisher::new(grant.to.existing, grant.terms.stored_files.clone());
 
     let policy = (!dry_run || grant.terms.reports_dry_run).then_some(policy);
     let service = Arc::clone(&shared);
     let preparing = move || {
-        let checker = ManifestChecker::new(&service, &root, Arc::new(open), grant)?;
+        let checker = ManifestChecker::new(&service, &mut root, Arc::new(open), grant)?;
         Ok::<_, TransferError>(ReceiverDisk::new(offer, policy, root, checker))
     };
     let mut disk = shared.executor.blocking(preparing).await.map_err(|e| e.to_peer())?;

@@ -6,6 +6,7 @@
 
 pub(super) mod commit;
 pub(super) mod directories;
+mod directory_mode;
 pub(super) mod open_dir;
 pub(super) mod page;
 pub(super) mod parallel;

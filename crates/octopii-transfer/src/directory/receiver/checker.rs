@@ -16,26 +16,34 @@ use super::apply::open_dir::DirState;
 use super::apply::page::{PageResult, SettledEntry};
 use super::apply::requests::FileRequester;
 use super::destination::TreeDestination;
+use super::edited_files::EditedFiles;
 use super::failure::EntryFailure;
+use super::hidden_files::history::CopyHistory;
 use super::manifest::{IncomingEntry, ListedKind, ManifestItem, ManifestOrder, ManifestReader};
 use super::policy::TreeTerms;
+use super::publisher::Publisher;
 use super::requested::RequestedFiles;
 use super::rules::bundle::BundleRules;
-use super::rules::losses::LossReporter;
 use super::rules::mirror::{AllowedLinks, MirrorRules};
 use super::rules::snapshots::LinkDestSnapshots;
-use super::rules::{Action, EntryPlace, ReceiveRules, RuleSet, RuleSettings, edits, release};
+use super::rules::{
+    Action, EntryPlace, ReceiveRules, RuleSet, RuleSettings, edits, release, types,
+};
 use super::target_dir::TargetDir;
+use super::target_dir::opening::is_empty;
 use super::unlisted::UnlistedPaths;
 use crate::directory::overlap::SourceOverlap;
 use crate::directory::path::check_entry_name;
-use crate::directory::protocol::{EntryVerdict, ManifestEntry, OpenMessage};
+use crate::directory::protocol::{EntryVerdict, ManifestEntry, OpenMessage, SourceMessage};
+use crate::plan::precedence::Precedence;
 use crate::protocol::framing::Malformed;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::archived::ArchiveRules;
 use crate::released_text::OWN_COPY;
-use crate::{EntryOutcome, Exclude, FailureCode, FailureReason, TransferError, display_path};
+use crate::{
+    EntryOutcome, Exclude, Existing, FailureCode, FailureReason, TransferError, display_path,
+};
 
 const FOLDED: &str = "the receiver's file system treats this name as equal to another name in the \
                       same directory: rename one of them";
@@ -61,8 +69,6 @@ pub(crate) struct ManifestChecker {
     pub(super) open: Arc<OpenMessage>,
     pub(super) terms: TreeTerms,
     pub(super) archive: Arc<ArchiveRules>,
-    /// `None` for releases and for `octopii rsync`, which have their own output.
-    losses: Option<LossReporter>,
     /// Patterns of the sender.
     pub(super) protected: Exclude,
     /// Activity of the transfer.
@@ -72,7 +78,7 @@ pub(crate) struct ManifestChecker {
 impl ManifestChecker {
     pub(super) fn new(
         service: &Arc<ReceiverState>,
-        root: &TargetDir,
+        root: &mut TargetDir,
         open: Arc<OpenMessage>,
         grant: PolicyGrant,
     ) -> Result<Self, TransferError> {
@@ -84,14 +90,17 @@ impl ManifestChecker {
         }
         let link_targets = Arc::default();
         let snapshots = grant.open_snapshots(service, root);
+        grant.apply_to(service, root, &snapshots);
         let mirror = || {
-            MirrorRules::new(
+            let mut rules = MirrorRules::new(
                 Arc::clone(&open),
                 Arc::clone(&link_targets),
                 snapshots,
                 grant.allowed_links(),
                 root.publisher.stored_files().cloned(),
-            )
+            );
+            rules.keeps_edits = matches!(root.publisher, Publisher::SetsEditsAside(_));
+            rules
         };
         let rules: Arc<dyn ReceiveRules> = match &grant.terms.rules {
             RuleSet::Mirror => Arc::new(mirror()),
@@ -111,9 +120,7 @@ impl ManifestChecker {
                 .enter_unlisted_root(root)
                 .map_err(|e| TransferError::store("listing", &root.base_path, e))?;
         }
-        let is_copy = matches!(grant.terms.rules, RuleSet::Mirror | RuleSet::Bundle(_));
         Ok(Self {
-            losses: is_copy.then(|| LossReporter::new(open.dry_run)),
             manifest: ManifestReader::new(conventions.order, &root.path),
             rules,
             applier,
@@ -164,6 +171,30 @@ impl ManifestChecker {
         self.applier.link_targets.set_failed(entry);
     }
 
+    /// Takes in the description of the source, which precedes the manifest.
+    pub(super) fn begin_source(
+        &mut self,
+        root: &mut TargetDir,
+        source: SourceMessage,
+    ) -> Result<(), TransferError> {
+        if root.precedence.is_none() {
+            return Err(TransferError::Protocol("unexpected description of the source"));
+        }
+        root.precedence = Some(self.terms.precedence.unwrap_or(source.precedence));
+        self.applier.note_root_mode(root, source.mode.into()).map_err(|failure| {
+            let message = format!("{} {}", display_path(&root.path), failure.error.message);
+            TransferError::unacceptable(FailureCode::Rejected, message)
+        })?;
+        if let Some(history) = &mut root.history
+            && !self.open.dry_run
+        {
+            // This policy keeps files that differ.
+            let is_partial = source.is_partial || self.applier.to.existing == Existing::Skip;
+            history.begin(SourceMessage { is_partial, ..source });
+        }
+        Ok(())
+    }
+
     /// Checks a page. If checksums are compared, it reads all existing files. Fails with
     /// [`TransferError::Cancelled`] if the result is no longer needed.
     pub(super) fn page(
@@ -182,7 +213,9 @@ impl ManifestChecker {
                 )
                 .into());
             }
-            let verdict = match self.manifest.read(entry)? {
+            let mut item = self.manifest.read(entry)?;
+            self.applier.withhold_permissions(&mut item);
+            let verdict = match item {
                 ManifestItem::Entry(listed) => self.entry(root, listed, &mut page)?,
                 ManifestItem::End(end) => {
                     self.applier.leave(root, &self.archive, end, &mut page)?
@@ -258,22 +291,20 @@ impl ManifestChecker {
             self.applier.note_alias(listed);
         }
         let mut decision = decision?;
-        if let Some(mut keep) =
-            edits::protect(self.applier.to.existing, &place, &decision.action())?
-        {
+        let action = decision.action();
+        if let Some(mut keep) = edits::protect(self.applier.to.existing, &place, &action)? {
             return self.applier.carry_out(&place, &mut keep, page);
         }
+        types::check(&place, &action, self.open.delete)?;
 
         let verdict = self.applier.carry_out(&place, &mut *decision, page);
         decision.confirm();
         // The rules of `octopii rsync` prepare an action each time they are asked for it.
-        if let (Ok(_), Some(losses)) = (&verdict, &mut self.losses) {
-            match decision.action() {
-                Action::Keep { correction } => {
-                    edits::record_unchanged(&place, correction.is_some());
-                }
-                action => losses.note(&place, &action),
-            }
+        if verdict.is_ok()
+            && root.precedence.is_some()
+            && let Action::Keep { correction } = decision.action()
+        {
+            edits::record_unchanged(&place, correction.is_some());
         }
         if verdict.is_ok() && decision.is_correction() {
             page.corrected.push((listed.number, root.within(&listed.path).to_owned()));
@@ -313,7 +344,7 @@ impl ManifestChecker {
         let is_in_refused = parent == DirState::Refused;
         let is_optional = match listed.content {
             ListedKind::LeftOut(_) => return Ok(false),
-            ListedKind::Directory { is_optional } => is_optional,
+            ListedKind::Directory { is_optional, .. } => is_optional,
             // Without a search, the sender cannot know whether a searched directory had anything to
             // send.
             ListedKind::Kept => self.protected.is_searched(root.within(&listed.path)),
@@ -398,8 +429,43 @@ impl ManifestChecker {
 }
 
 impl PolicyGrant {
+    /// Tells the root what its existing entries keep.
+    fn apply_to(
+        &self,
+        service: &ReceiverState,
+        root: &mut TargetDir,
+        snapshots: &LinkDestSnapshots,
+    ) {
+        let Self { to, terms, .. } = self;
+        root.publisher = Publisher::new(to.existing, terms.stored_files.clone());
+        if matches!(terms.rules, RuleSet::Mirror | RuleSet::Bundle(_)) {
+            // A sender before version 0.2.0 describes nothing, and sends links only on request.
+            let of_older_sender = Precedence { modes: false, links: true };
+            root.precedence = Some(terms.precedence.unwrap_or(of_older_sender));
+        }
+        if !matches!(terms.rules, RuleSet::Mirror) {
+            return;
+        }
+
+        let history = CopyHistory::open(
+            &service.vfs,
+            service.options.state_dir.as_deref(),
+            &root.staging.absolute(&root.path),
+            root.fresh || is_empty(&root.base, &root.path),
+            &snapshots.dirs,
+        );
+        if to.existing == Existing::KeepBoth && terms.stored_files.is_none() && !root.fresh {
+            root.publisher = Publisher::SetsEditsAside(EditedFiles {
+                ended: history.ended(),
+                has_later_files: root.staging.was_interrupted || history.has_later_files(),
+                warnings: Arc::clone(&root.warnings),
+            });
+        }
+        root.history = Some(history);
+    }
+
     fn allowed_links(&self) -> AllowedLinks {
-        if self.is_privileged {
+        if self.is_privileged || self.terms.allows_any_symlink {
             AllowedLinks::Any
         } else if self.to.links {
             AllowedLinks::Inside

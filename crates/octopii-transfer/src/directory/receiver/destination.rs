@@ -45,7 +45,7 @@ pub struct TreeDestination {
     /// Permission bits that files and directories can have. The receiver clears all others.
     /// Default: `0o777`.
     pub mode_mask: u32,
-    /// Whether to create symbolic links, if they cannot point outside the directory. Default: no.
+    /// Whether to create symbolic links, if they cannot point outside the directory. Default: yes.
     pub links: bool,
     /// Whether the sender can have files removed that its source does not have. Default: no.
     ///
@@ -63,7 +63,7 @@ impl TreeDestination {
             existing: Existing::default(),
             limits: TreeLimits::default(),
             mode_mask: 0o777,
-            links: false,
+            links: true,
             delete: false,
         }
     }

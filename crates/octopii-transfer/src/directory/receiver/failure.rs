@@ -3,8 +3,13 @@
 use std::io;
 
 use crate::error::failed_at_receiver;
+use crate::receiver::write::protection::ProtectionError;
 use crate::released_text::is_refused_by_disk;
 use crate::{EntryError, EntryOutcome, FailureReason};
+
+/// The message for a symlink that the policy does not allow.
+pub(crate) const LEADS_OUTSIDE: &str = "is absolute or points outside, which a peer accepts only \
+    with `--privileged`, and `--from` only with `-a`: `-L` copies the targets of such links";
 
 /// The failure of one entry.
 #[derive(Debug, Clone)]
@@ -74,6 +79,17 @@ impl EntryFailure {
     pub(crate) fn stops_removals(&self) -> bool {
         matches!(self.error.reason, FailureReason::StorageFull | FailureReason::Io)
             && !self.is_refused
+    }
+}
+
+impl From<ProtectionError> for EntryFailure {
+    fn from(error: ProtectionError) -> Self {
+        match error {
+            ProtectionError::Lockout(_) | ProtectionError::Planted(_) => {
+                Self::new(FailureReason::NameConflict, error.to_string())
+            }
+            ProtectionError::Io(e) => failed("keeping its owner and ACL")(e),
+        }
     }
 }
 

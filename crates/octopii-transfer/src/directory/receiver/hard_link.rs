@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::FailureReason;
 use crate::directory::path::stays_inside;
-use crate::directory::receiver::failure::{EntryFailure, failed};
+use crate::directory::receiver::failure::{EntryFailure, LEADS_OUTSIDE, failed};
 use crate::protocol::inode::Inode;
 use crate::receiver::write::archived::ArchiveRules;
 
@@ -107,9 +107,7 @@ impl PendingHardLink {
         if kind == EntryKind::Link && !self.rules.is_privileged {
             let target = base.read_link(&self.first_path).map_err(failed("reading the link"))?;
             if !self.allows_links || !stays_inside(target.as_bytes(), self.depth) {
-                let why = "the symlink may point outside the copied directory, and the receiver \
-                     runs without the option `--privileged`";
-                return Err(EntryFailure::new(FailureReason::Link, why));
+                return Err(EntryFailure::new(FailureReason::Link, LEADS_OUTSIDE));
             }
         }
         match base.create_hard_link(at, &self.first_path) {

@@ -3,6 +3,7 @@
 //!
 //! The log targets contain `place`, because users name them in `OCTOPII_LOG`.
 
+pub(crate) mod history;
 pub(crate) mod kind;
 pub(crate) mod leftovers;
 pub(crate) mod name_suffixes;

@@ -56,7 +56,7 @@ pub struct IncomingEntry {
 #[expect(missing_docs, reason = "`Entry` describes them")]
 pub enum ListedKind {
     File { size: u64, mode: u32, modified: Timestamp, digest: Option<Digest> },
-    Directory { is_optional: bool },
+    Directory { is_optional: bool, mode: Option<u32> },
     Link { target: Vec<u8>, is_direct: bool },
     Special(SpecialFile),
     HardLink { first: u64, first_path: Vec<u8> },
@@ -164,11 +164,11 @@ impl ManifestReader {
             ManifestEntry::File { name, size, mode, modified, digest, inode } => {
                 (name, ListedKind::File { size, mode: mode.into(), modified, digest }, inode)
             }
-            ManifestEntry::Directory { name, is_optional } => {
-                (name, ListedKind::Directory { is_optional }, None)
+            ManifestEntry::Directory { name, is_optional, mode } => {
+                (name, ListedKind::Directory { is_optional, mode: mode.map(u32::from) }, None)
             }
             ManifestEntry::Begin { name, inode } => {
-                (name, ListedKind::Directory { is_optional: false }, Some(inode))
+                (name, ListedKind::Directory { is_optional: false, mode: None }, Some(inode))
             }
             ManifestEntry::Link { name, target, is_direct, inode } => {
                 (name, ListedKind::Link { target, is_direct }, inode)
@@ -292,7 +292,7 @@ mod tests {
                     inode: Some(inode),
                 },
                 '/' if order == ManifestOrder::ByName => {
-                    ManifestEntry::Directory { name, is_optional: false }
+                    ManifestEntry::Directory { name, is_optional: false, mode: None }
                 }
                 '/' => ManifestEntry::Begin { name, inode },
                 '@' => ManifestEntry::Link {

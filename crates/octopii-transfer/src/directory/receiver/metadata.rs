@@ -5,10 +5,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use octopii_vfs::{EntryKind, ExtendedAttributes, Status, Timestamp, VfsDir, VfsFile, VfsInode};
+use octopii_vfs::internal::UNFINISHED_DIR_MODE;
+use octopii_vfs::{
+    DirHandle, EntryKind, ExtendedAttributes, Status, Timestamp, VfsDir, VfsFile, VfsInode,
+};
 
+use super::failure::{EntryFailure, failed};
+use crate::plan::precedence::Precedence;
 use crate::protocol::inode::Inode;
 use crate::receiver::write::archived::{ArchiveRules, ArchivedMetadata};
+use crate::receiver::write::inode::SET_GROUP_ID;
+use crate::receiver::write::protection::{Protection, ProtectionError, limit_mode};
 use crate::warnings::Warnings;
 
 /// Derives the metadata of one entry from that of its source, which can still change in transit. It
@@ -55,6 +62,14 @@ pub struct Metadata {
     pub(crate) archived: Option<Arc<ArchivedMetadata>>,
     /// Takes the place of the rules of an archive.
     setter: Option<Arc<dyn SetMetadata>>,
+    replaced: Option<ReplacedFile>,
+}
+
+/// An existing file that passes its [`Protection`] on to the new one.
+#[derive(Debug, Clone)]
+struct ReplacedFile {
+    base: DirHandle,
+    limits_mode: bool,
 }
 
 /// The metadata of a file or a directory in a manifest.
@@ -83,7 +98,63 @@ impl Metadata {
         let archived = stated.inode.map(|inode| {
             if setter.is_some() { rules.hold(inode) } else { rules.admit(inode, path) }
         });
-        Self { mode: stated.mode & rules.mode_mask, modified: stated.modified, archived, setter }
+        let mode = stated.mode & rules.mode_mask;
+        let mode = archived.as_ref().map_or(mode, |archived| archived.inode.without_acl(mode));
+        Self { mode, modified: stated.modified, archived, setter, replaced: None }
+    }
+
+    /// Adapts the metadata of a file to the entry that the destination has under its name.
+    pub(crate) fn take_place_of(
+        &mut self,
+        base: &DirHandle,
+        found: &Status,
+        precedence: Option<Precedence>,
+    ) {
+        let Some(precedence) = precedence else { return };
+        let sets_owner = self.archived.as_ref().is_some_and(|archived| archived.sets_owner());
+        if found.attributes.kind != EntryKind::File || sets_owner {
+            return;
+        }
+        let limits_mode = !precedence.modes && self.archived.is_none();
+        self.replaced = Some(ReplacedFile { base: Arc::clone(base), limits_mode });
+        self.mode = self.mode_in_place_of(found.attributes.mode);
+    }
+
+    fn mode_in_place_of(&self, existing: u32) -> u32 {
+        match &self.replaced {
+            Some(replaced) if replaced.limits_mode => limit_mode(self.mode, existing),
+            _ => self.mode,
+        }
+    }
+
+    /// Fails as the replacement of the file at `path` normally would. Changes nothing.
+    pub(crate) fn predict_replacement(&self, path: &Path) -> Result<(), EntryFailure> {
+        let Some(replaced) = &self.replaced else { return Ok(()) };
+        Ok(Protection::predict(&*replaced.base, path)?)
+    }
+
+    /// Returns whether the file at `path` loses no protection as a further name of `other` in
+    /// `dir`.
+    pub(crate) fn is_kept_by(&self, path: &Path, dir: &dyn VfsDir, other: &Path) -> bool {
+        let Some(replaced) = &self.replaced else { return true };
+        match (Protection::read(&*replaced.base, path), Protection::read(dir, other)) {
+            (Ok(own), Ok(other)) => own == other,
+            _ => false,
+        }
+    }
+
+    /// Protects a new file like the one at `path`, which it replaces. Returns its mode.
+    fn protect(
+        &self,
+        open: impl FnOnce() -> io::Result<Box<dyn VfsInode>>,
+        path: &Path,
+        warnings: &Warnings,
+    ) -> Result<u32, ProtectionError> {
+        let Some(replaced) = &self.replaced else { return Ok(self.mode) };
+        let Some(old) = Protection::read(&*replaced.base, path)? else { return Ok(self.mode) };
+        let mode = self.mode_in_place_of(old.mode);
+        old.pass_on(open(), mode, self.archived.is_some(), path, warnings)?;
+        Ok(mode)
     }
 
     /// Returns the metadata for a newer version of the same file.
@@ -93,7 +164,8 @@ impl Metadata {
         path: &Path,
         stated: ListedMetadata,
     ) -> Self {
-        Self::new(rules, path, stated, self.setter.clone())
+        let renewed = Self::new(rules, path, stated, self.setter.clone());
+        Self { replaced: self.replaced.clone(), ..renewed }
     }
 
     /// Sets the metadata of an archive transfer. Returns false in another transfer, or if the inode
@@ -115,12 +187,14 @@ impl Metadata {
         file: &dyn VfsFile,
         path: &Path,
         warnings: &Warnings,
-    ) -> io::Result<()> {
+    ) -> Result<(), EntryFailure> {
+        let mode = self.protect(|| file.inode(), path, warnings)?;
         if self.set_inode(|| file.inode(), path) {
             return Ok(());
         }
         warnings
-            .set_attributes(path, Some(self.modified), |time| file.set_attributes(self.mode, time))
+            .set_attributes(path, Some(self.modified), |time| file.set_attributes(mode, time))
+            .map_err(failed("setting mode and time"))
     }
 
     /// Sets the metadata of the file at `hidden`, which will get the name `path`.
@@ -130,13 +204,16 @@ impl Metadata {
         hidden: &Path,
         path: &Path,
         warnings: &Warnings,
-    ) -> io::Result<()> {
+    ) -> Result<(), EntryFailure> {
+        let mode = self.protect(|| base.open_inode(hidden), path, warnings)?;
         if self.set_inode(|| base.open_inode(hidden), path) {
             return Ok(());
         }
-        warnings.set_attributes(path, Some(self.modified), |time| {
-            base.set_attributes(hidden, self.mode, time)
-        })
+        warnings
+            .set_attributes(path, Some(self.modified), |time| {
+                base.set_attributes(hidden, mode, time)
+            })
+            .map_err(failed("setting mode and time"))
     }
 
     /// Sets the metadata of a file or a directory under its final name. If it `may_be_set`, looks
@@ -160,4 +237,9 @@ impl Metadata {
         }
         warnings.set_attributes_at(base, path, self.mode, self.modified)
     }
+}
+
+/// Returns whether a transfer has created a directory, and none has given it a mode since.
+pub(crate) fn is_unfinished(mode: u32) -> bool {
+    mode & !SET_GROUP_ID == UNFINISHED_DIR_MODE
 }

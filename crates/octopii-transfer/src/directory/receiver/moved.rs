@@ -3,9 +3,6 @@
 //! A renamed file keeps its size and time. They only suggest a file: the receiver asks the sender
 //! for the digest, and verifies its copy. A hard link is the last resort on a full disk, because a
 //! limit or an interruption can still keep the old name.
-//!
-//! If two files with the same size and modification time swap their names, both look unchanged, and
-//! only `--checksum` detects the swap.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsString;
@@ -25,9 +22,9 @@ use super::requested::{BasisFile, RequestedFile};
 use super::target_dir::TargetDir;
 use crate::Digest;
 use crate::directory::hash::hash_file;
-use crate::directory::path::is_own_name;
 use crate::directory::protocol::EntryVerdict;
 use crate::directory::protocol::chunk::is_small;
+use crate::protocol::name::is_own_name;
 
 /// A file up to this size costs no more than its digest, in bytes.
 const TINY: u64 = 32;
@@ -547,7 +544,9 @@ fn link_through(
 
     // Only an attempt shows which metadata this user and this file system can give a copy.
     let empty = base.open(trial, OpenMode::CreateNew)?;
-    wanted.metadata.set_on_file(&*empty, &wanted.path, &root.warnings)?;
+    if wanted.metadata.set_on_file(&*empty, &wanted.path, &root.warnings).is_err() {
+        return Ok(false);
+    }
     drop(empty);
     let of_copy = StoredMetadata::read(base, trial)?;
     base.remove_file(trial)?;

@@ -15,6 +15,7 @@ use super::destination::{TreeDestination, TreeLimits};
 use super::hidden_files::kind::RootKind;
 use super::rules::RuleSet;
 use super::stored_files::StoredFiles;
+use crate::plan::precedence::Precedence;
 use crate::{
     Digest, EntryOutcome, Exclude, Existing, Refusal, TransferError, TransferId, TreeReport,
 };
@@ -83,6 +84,12 @@ pub struct TreeTerms {
     /// Whether the sender can link from any directory that this process can read, as after a login.
     #[doc(hidden)]
     pub allows_any_link_dest: bool,
+    /// Whether the sender can create symbolic links with any target, as after a login.
+    #[doc(hidden)]
+    pub allows_any_symlink: bool,
+    /// Takes the place of the sender's wish, if the receiver's user has ordered the transfer.
+    #[doc(hidden)]
+    pub precedence: Option<Precedence>,
     /// Real path of a missing directory that [`TreeDestination::dir`] stands for in a dry run.
     #[doc(hidden)]
     pub stands_for: Option<PathBuf>,
@@ -259,7 +266,8 @@ impl TreeInbox {
         self
     }
 
-    /// Sets whether to create symbolic links, if they cannot point outside the directory.
+    /// Sets whether to create symbolic links, if they cannot point outside the directory. Default:
+    /// yes.
     #[must_use]
     pub fn links(mut self, links: bool) -> Self {
         self.destination.links = links;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use octopii_vfs::DirHandle;
 
+use super::edited_files::EditedFiles;
 use super::failure::{EntryFailure, failed};
 use super::stored_files::StoredFiles;
 use crate::{Existing, FailureReason};
@@ -16,6 +17,7 @@ pub(crate) enum Publisher {
     #[default]
     Overwrites,
     KeepsExisting,
+    SetsEditsAside(EditedFiles),
     /// It also records the new entry.
     ReplacesStored(Arc<StoredFiles>),
 }
@@ -33,6 +35,18 @@ impl Publisher {
         if let Self::ReplacesStored(stored_files) = self { Some(stored_files) } else { None }
     }
 
+    /// Frees `path` for the `new` entry, if it has an edited file that must stay. Returns whether it
+    /// has. Blocks.
+    pub(super) fn keep_edit(
+        &self,
+        base: &DirHandle,
+        new: Option<&Path>,
+        path: &Path,
+    ) -> Result<bool, EntryFailure> {
+        let Self::SetsEditsAside(edits) = self else { return Ok(false) };
+        edits.set_aside(base, new, path).map_err(failed("setting the edited file aside"))
+    }
+
     /// Renames the entry with a `hidden` name to `path`. Blocks.
     pub(super) fn publish(
         &self,
@@ -41,7 +55,8 @@ impl Publisher {
         path: &Path,
     ) -> Result<(), EntryFailure> {
         let renamed = match self {
-            Self::Overwrites => {
+            Self::Overwrites | Self::SetsEditsAside(_) => {
+                self.keep_edit(base, Some(hidden), path)?;
                 return base.rename(hidden, path, true).map_err(failed("renaming"));
             }
             Self::KeepsExisting => base.rename(hidden, path, false),

@@ -60,6 +60,10 @@ impl VfsDir for ReadOnlyDir {
         self.dir.extended_attributes(path)
     }
 
+    fn acl(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
+        self.dir.acl(path)
+    }
+
     fn created(&self, path: &Path) -> io::Result<Option<Timestamp>> {
         self.dir.created(path)
     }

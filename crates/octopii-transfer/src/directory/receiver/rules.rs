@@ -6,11 +6,11 @@
 
 pub(super) mod bundle;
 pub(super) mod edits;
-pub(super) mod losses;
 pub(super) mod mirror;
 pub(super) mod release;
 pub(super) mod snapshots;
 mod trials;
+pub(super) mod types;
 
 use std::cell::OnceCell;
 use std::ffi::OsStr;

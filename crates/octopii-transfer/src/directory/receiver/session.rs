@@ -287,10 +287,24 @@ impl TreeReceiver<'_> {
                     (greeting.sends_digests && !self.request.dry_run).then(<_>::default);
                 let vfs = Arc::clone(&self.shared.vfs);
                 let accepts_omitted_digests = greeting.can_omit_digests;
+                let can_describe_source = greeting.can_describe_source;
                 let mark = self.with_disk(move |disk| disk.check_overlap(&*vfs, &greeting)).await?;
-                let welcome =
-                    protocol::WelcomeMessage { destination: mark, accepts_omitted_digests };
+                let welcome = {
+                    let root = &self.disk.lock().root;
+                    let wants_description = can_describe_source && root.precedence.is_some();
+                    let history = root.history.as_ref().filter(|_| wants_description);
+                    protocol::WelcomeMessage {
+                        destination: mark,
+                        accepts_omitted_digests,
+                        wants_description,
+                        copied: history.and_then(|history| history.copied()),
+                    }
+                };
                 enqueue(self.out, protocol::welcome(welcome)).await
+            }
+            Tag::Source if self.disk.lock().listed_entries() == 0 => {
+                let source = protocol::decode_source(&body)?;
+                self.with_disk(move |disk| disk.checker.begin_source(&mut disk.root, source)).await
             }
             _ if tag == protocol::page_tag(self.request.format()) && self.ended.is_none() => {
                 self.page(&body).await

@@ -6,7 +6,7 @@
 //! The lock is on the directory itself. It excludes other users too, and leaves no file.
 
 mod earlier_copy;
-mod opening;
+pub(super) mod opening;
 
 use std::ffi::OsStr;
 use std::io;
@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use octopii_vfs::{Attributes, DirHandle, LockGuard};
 
 pub(super) use self::earlier_copy::confirm_earlier_copy;
+use super::hidden_files::history::CopyHistory;
 use super::hidden_files::owner::OwnerRecord;
 use super::hidden_files::owner_store::OwnerRecordStore;
 use super::hidden_files::probe::FileSystemProbe;
@@ -25,6 +26,7 @@ use super::hidden_files::staging::StagingArea;
 use super::publisher::Publisher;
 use super::read_only_dir::ReadOnlyDir;
 use crate::TransferError;
+use crate::plan::precedence::Precedence;
 use crate::warnings::{Warnings, is_refusal};
 
 /// An open root. Its lock excludes other transfers to the same directory, also those of other
@@ -42,6 +44,10 @@ pub(crate) struct TargetDir {
     pub(crate) probe: FileSystemProbe,
     pub(crate) warnings: Arc<Warnings>,
     pub(super) publisher: Publisher,
+    /// `None` for releases and for `octopii rsync`, where an existing entry keeps nothing.
+    pub(super) precedence: Option<Precedence>,
+    /// `None` if the rules compare no times.
+    pub(super) history: Option<CopyHistory>,
     /// Shared with the policy for large files.
     pub(crate) syncs_each: Arc<AtomicBool>,
     record: OwnerRecordStore,
@@ -128,6 +134,9 @@ impl TargetDir {
     /// A directory that `has_gaps` stays unfinished, so that the next transfer can fill them under
     /// every policy.
     pub(crate) fn complete(&mut self, has_gaps: bool) -> io::Result<()> {
+        if let Some(history) = &mut self.history {
+            history.end(has_gaps);
+        }
         if let Some(owner) = &mut self.owner {
             owner.complete = !has_gaps || self.is_never_updated;
         }

@@ -66,6 +66,7 @@ impl Bundle {
             checksum: true,
             compress: plan.compress,
             archive: plan.archive,
+            source_modes: plan.source_modes,
             retries: plan.retries,
             idle_timeout: plan.idle_timeout,
             hash_cache: plan.hash_cache,

@@ -105,23 +105,28 @@ impl FollowedLinks {
         let mut in_view = PathBuf::new();
         let mut below_followed = PathBuf::new();
         let mut followed = Vec::new();
+        let mut linked = None;
 
         for name in path {
             real.push(name);
             in_view.push(name);
             below_followed.push(name);
-            if self.top.attributes(below_top(&real))?.kind != EntryKind::Link {
+            let found = self.top.status(below_top(&real))?;
+            if found.attributes.kind != EntryKind::Link {
                 continue;
             }
             let target = PathBuf::from(self.top.read_link(below_top(&real))?);
             if (self.follows)(&Link { below_followed: &below_followed, target: &target }) {
                 followed.push(real.clone());
+                linked = linked.max(found.changed);
                 real = self.follow(&real, &in_view, &followed)?;
                 below_followed.clear();
             }
         }
 
         let mut status = self.top.status(below_top(&real))?;
+        // A link with a new target changes all that lies behind it.
+        status.changed = status.changed.max(linked);
         // A symbolic link is not one of the counted names of its target, and must not use one of
         // them up.
         if below_followed.as_os_str().is_empty() {

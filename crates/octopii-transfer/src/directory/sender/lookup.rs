@@ -16,7 +16,7 @@ use super::entry_errors::{missing_disk, unreadable};
 use super::followed_links::BrokenLink;
 use super::view_error::ViewError;
 use super::visited::VisitedEntries;
-use crate::directory::path::is_own_name;
+use crate::protocol::name::is_own_name;
 use crate::{EntryError, Exclude, FailureReason, TransferPlan};
 
 /// Returns for each path the reason why its copy must stay, or `None` if the source lacks it. Calls

@@ -33,10 +33,9 @@ use crate::directory::messages::{
     TreeMessage, enqueue, read_message, read_messages, write_messages,
 };
 use crate::directory::overlap::greet;
-use crate::directory::overlap::{NestedDestination, UNKNOWN};
 use crate::directory::protocol::{
     self, ATTRIBUTE_WINDOW, MAX_WARNINGS, OpenMessage, PAGE_BYTES, PAGE_ENTRIES, PageFormat,
-    ReadyMessage, Tag, WINDOW,
+    ReadyMessage, Tag, WINDOW, WelcomeMessage,
 };
 use crate::plan::progress::{Phase, Progress, TreeProgress};
 use crate::protocol::transfer_activity::TransferActivity;
@@ -75,6 +74,12 @@ impl TreeSender {
         }
     }
 
+    /// Returns whether the greeting goes with the open message, which saves a round trip. To protect
+    /// other sources, it needs the name that the receiver chooses.
+    fn greets_at_once(&self) -> bool {
+        self.plan.all_sources.len() <= 1
+    }
+
     /// Sends the open message, and returns the answer.
     async fn offer(
         &self,
@@ -82,7 +87,11 @@ impl TreeSender {
         recv: &mut RecvStream,
         open: &OpenMessage,
     ) -> Result<TreeMessage, TransferError> {
-        let sent = send.write_chunk(protocol::opening(open)).await;
+        let mut opening = protocol::opening(open);
+        if open.origin.is_some() && self.greets_at_once() {
+            opening = [opening, self.greeting(&open.name).await].concat().into();
+        }
+        let sent = send.write_chunk(opening).await;
         match read_message(recv).await {
             Ok(message) => Ok(message),
             // The transport of the receiver resets streams of a kind without an acceptor.
@@ -95,6 +104,16 @@ impl TreeSender {
             }
             Err(error) => Err(sent.map_err(TransferError::Lost).err().unwrap_or(error)),
         }
+    }
+
+    /// Encodes the greeting for a copy with this `name`.
+    async fn greeting(&self, name: &[u8]) -> Bytes {
+        let vfs = Arc::clone(&self.shared.vfs);
+        let source = Arc::clone(&self.source);
+        let plan = Arc::clone(&self.plan);
+        let name = PathBuf::from(OsString::from_vec(name.to_owned()));
+        let greeting = move || protocol::greeting(&greet(&*vfs, &source.path, &name, &plan));
+        self.shared.executor.blocking(greeting).await
     }
 
     async fn run_stream(
@@ -119,10 +138,10 @@ impl TreeSender {
 
         let format = open.format();
         let ReadyMessage { decompresses, has_directories_last, name } = ready;
-        walk.has_directories_last = has_directories_last;
-        if !self.plan.delete && !has_directories_last && capabilities.accepts_greeting() {
-            walk.nested_destination = NestedDestination::Named(name.clone());
+        if capabilities.accepts_greeting() && !self.greets_at_once() {
+            send.write_chunk(self.greeting(&name).await).await.map_err(TransferError::Lost)?;
         }
+        walk.has_directories_last = has_directories_last;
         let name = PathBuf::from(OsString::from_vec(name));
         let compress = if decompresses { self.plan.compress } else { None };
 
@@ -139,9 +158,8 @@ impl TreeSender {
         tokio::pin!(handling_answers);
         let pages = out.clone();
         let packs = out.clone();
-        let copy = name.clone();
         let sending_content = async move {
-            self.send_preamble(&pages, copy).await?;
+            self.send_preamble(&pages, &mut walk).await?;
             let serving = FileSender::start(self, connection, packs, compress).await;
             tokio::try_join!(self.send_manifest(walk, format, pages), serving.run())?;
             Ok::<_, TransferError>(())
@@ -217,26 +235,38 @@ impl TreeSender {
         Ok(ready)
     }
 
-    /// Sends what precedes the manifest: the greeting and the patterns. `copy` is the name of the
-    /// directory at the receiver.
+    /// Waits for the answer to the greeting.
+    async fn welcome(&self) -> WelcomeMessage {
+        loop {
+            let changed = self.changed.notified();
+            if let Some(welcome) = self.capabilities().welcome() {
+                return welcome;
+            }
+            changed.await;
+        }
+    }
+
+    /// Adapts the walk to the receiver, and sends what precedes the manifest: the description of
+    /// the source, and the patterns.
     async fn send_preamble(
         &self,
         pages: &mpsc::Sender<Bytes>,
-        copy: PathBuf,
+        walk: &mut SourceWalk,
     ) -> Result<(), TransferError> {
         let is_greeted = self.capabilities().accepts_greeting();
         if is_greeted {
-            let vfs = Arc::clone(&self.shared.vfs);
-            let source = Arc::clone(&self.source);
-            let plan = Arc::clone(&self.plan);
-            let greeting =
-                self.shared.executor.blocking(move || greet(&*vfs, &source.path, &copy, &plan));
-            let (greeting, if_earlier) = greeting.await;
-            enqueue(pages, protocol::greeting(&greeting)).await?;
-            if let Some(overlap) = if_earlier
-                && !self.receiver_checks_overlap().await
-            {
-                return Err(overlap);
+            let welcome = self.welcome().await;
+            let is_partial = self.plan.changed.as_ref().is_some_and(|dirs| !dirs.is_all());
+            walk.has_optional = is_partial && self.plan.exclude.has_search();
+            // A receiver that removes entries refuses a destination inside the source itself, but
+            // cannot find it behind a link.
+            if !self.plan.delete || self.plan.copy_links.is_on() {
+                walk.destination = welcome.destination;
+            }
+            if welcome.wants_description {
+                enqueue(pages, protocol::source(&walk.describe_source(welcome.copied))).await?;
+            } else {
+                walk.assume_unknown_copy();
             }
         }
         let protected = match self.plan.exclude.protected() {
@@ -274,22 +304,6 @@ impl TreeSender {
         })
     }
 
-    /// Tells the walk which directory is the destination, if the receiver says so.
-    async fn update_nested_destination(&self, walk: &mut SourceWalk) {
-        if self.plan.delete && !self.plan.copy_links.is_on() {
-            return;
-        }
-        // The receiver cannot find itself in a view of several directories, or behind a link.
-        let has_no_place =
-            walk.is_view && self.source.path.as_os_str().is_empty() || self.plan.copy_links.is_on();
-        if (walk.is_paused() || has_no_place) && !self.receiver_checks_overlap().await {
-            walk.nested_destination = NestedDestination::Marked(UNKNOWN);
-        }
-        if let Some(mark) = self.capabilities().destination_mark() {
-            walk.nested_destination = NestedDestination::Marked(mark);
-        }
-    }
-
     /// Sends the manifest.
     async fn send_manifest(
         &self,
@@ -297,13 +311,8 @@ impl TreeSender {
         format: PageFormat,
         out: mpsc::Sender<Bytes>,
     ) -> Result<(), TransferError> {
-        let is_partial = self.plan.changed.as_ref().is_some_and(|dirs| !dirs.is_all());
-        walk.has_optional = is_partial
-            && self.plan.exclude.has_search()
-            && self.receiver_knows_optional_dirs().await;
         let mut manifest = Sha256::new();
         loop {
-            self.update_nested_destination(&mut walk).await;
             loop {
                 let changed = self.changed.notified();
                 {
@@ -328,9 +337,6 @@ impl TreeSender {
                 .await?;
             walk = rest;
             self.settle_unlisted(walk.take_unlisted());
-            if steps.is_empty() && walk.is_paused() {
-                continue;
-            }
             if steps.is_empty() {
                 let manifest = Digest(manifest.digest());
                 let (entries, is_complete) = {

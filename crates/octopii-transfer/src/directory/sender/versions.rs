@@ -29,7 +29,7 @@ use crate::protocol::inode::Inode;
 use crate::protocol::sample::sample;
 use crate::sender::block_reader::BlockReader;
 use crate::sender::changing::{LOOKS, OnChange, QUIET, backdated};
-use crate::sender::source::{DirFile, OpenSource, age, read_available};
+use crate::sender::source::{DirFile, OpenSource, age, plain_mode, read_available};
 use crate::{Digest, EntryError};
 
 /// A file that the receiver has requested.
@@ -166,7 +166,7 @@ impl FileRequest {
     fn reopen(self, root: &DirHandle, archive: bool) -> io::Result<ChangedFile> {
         let file = root.open(&self.path, OpenMode::Read)?;
         let now = file.version()?;
-        let mode = file.mode()?.map_or(self.mode, |mode| (mode & 0o777) as u16);
+        let mode = plain_mode(&*file)?.unwrap_or(self.mode);
         let read = |offset, len| {
             let mut part = vec![0; len];
             file.read_exact_at(&mut part, offset).map(|()| part)

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::TransferPlan;
-use crate::directory::path::is_own_name;
+use crate::protocol::name::is_own_name;
 use crate::sender::source::age;
 
 /// The time of a directory can be this much earlier than its change, as on FAT.

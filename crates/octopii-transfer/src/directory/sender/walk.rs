@@ -8,6 +8,7 @@ mod describe;
 mod directories;
 mod filter;
 mod hard_links;
+mod hidden_changes;
 mod links;
 
 use std::collections::BTreeSet;
@@ -20,11 +21,13 @@ use std::sync::Arc;
 use octopii_vfs::{Attributes, ChangedDirs, DirHandle, Names, Timestamp, Vfs};
 
 use self::hard_links::HardLinkTable;
+use self::hidden_changes::{DirMoves, HiddenChanges};
 use super::entry_errors::{unreadable, vanished};
 use super::visited::VisitedEntries;
-use crate::directory::overlap::{NestedDestination, UNKNOWN, leads_into_destination, mark};
+use crate::directory::overlap::{UNKNOWN, leads_into_destination, mark};
 use crate::directory::path::{EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_NAME};
-use crate::directory::protocol::ManifestEntry;
+use crate::directory::protocol::{ManifestEntry, SourceMessage, SourceStamp};
+use crate::plan::RELEASE;
 use crate::protocol::inode::Inode;
 use crate::warnings::Warnings;
 use crate::{EntryError, SourceError, TransferError, TransferPlan};
@@ -60,6 +63,12 @@ pub(crate) struct SourceWalk {
     pub(crate) has_directories_last: bool,
     /// Whether all files have digests.
     pub(crate) checksum: bool,
+    /// The state of the source before the first listing.
+    stamp: SourceStamp,
+    /// Whether a directory states its mode at its start.
+    states_modes: bool,
+    /// `None` if the receiver compares no file by its size and time.
+    hidden_changes: Option<HiddenChanges>,
     max_depth: usize,
     /// Failures without an entry in the manifest.
     unlisted: Vec<(PathBuf, EntryError)>,
@@ -76,9 +85,8 @@ pub(crate) struct SourceWalk {
     pub(crate) warnings: Warnings,
     /// Empty unless the receiver removes entries.
     pub(super) visited: Arc<VisitedEntries>,
-    pub(super) nested_destination: NestedDestination,
-    /// The name at which the walk has paused, until it knows the mark of its copy.
-    paused_at: Option<OsString>,
+    /// Mark of the destination, which must not be a part of its own copy.
+    pub(super) destination: u64,
 }
 
 #[derive(Debug)]
@@ -87,6 +95,9 @@ struct WalkLevel {
     /// Subdirectories that wait for the end of `names`, each with a slash at its end.
     later: BTreeSet<Vec<u8>>,
     attributes: Attributes,
+    /// The mode for its copy, with the sticky bit.
+    mode: u16,
+    moves: DirMoves,
     inode: Option<Inode>,
     /// Whether the path of the directory has led elsewhere since it was listed.
     is_incomplete: bool,
@@ -101,13 +112,16 @@ impl SourceWalk {
         plan: Arc<TransferPlan>,
     ) -> io::Result<Self> {
         let mut walk = Self {
+            stamp: SourceStamp::now(&*root, &at, &plan),
+            states_modes: false,
+            hidden_changes: None,
             vfs,
             at,
             root,
             is_view: false,
             levels: Vec::new(),
             path: PathBuf::new(),
-            is_extended: plan.links || plan.delete || plan.archive || has_replaced(&plan),
+            is_extended: true,
             has_directories_last: false,
             checksum: plan.checksum,
             plan,
@@ -120,8 +134,7 @@ impl SourceWalk {
             optional: None,
             warnings: Warnings::default(),
             visited: Arc::new(VisitedEntries::new()),
-            nested_destination: NestedDestination::Marked(UNKNOWN),
-            paused_at: None,
+            destination: UNKNOWN,
         };
         walk.enter(Path::new(""), &walk.root.status(Path::new(""))?)?;
         Ok(walk)
@@ -136,14 +149,30 @@ impl SourceWalk {
         self.checksum |= has_replaced(&self.plan);
     }
 
+    /// Prepares the walk for a receiver that wants a description of the source, and returns that
+    /// description. `copied` is from its welcome. Call it before the first entry.
+    pub(crate) fn describe_source(&mut self, copied: Option<SourceStamp>) -> SourceMessage {
+        self.states_modes = true;
+        self.hidden_changes = copied.map(|copied| HiddenChanges { now: self.stamp, copied });
+        SourceMessage {
+            mode: self.levels[0].mode,
+            precedence: self.plan.precedence(),
+            is_partial: self.plan.changed.as_ref().is_some_and(|dirs| !dirs.is_all()),
+            stamp: self.stamp,
+        }
+    }
+
+    /// Prepares the walk for a receiver of version 0.1.6, which does not record its comparisons.
+    pub(crate) fn assume_unknown_copy(&mut self) {
+        if !self.has_directories_last && self.plan.purpose != RELEASE {
+            let copied = SourceStamp::default();
+            self.hidden_changes = Some(HiddenChanges { now: self.stamp, copied });
+        }
+    }
+
     /// Returns the device of the current directory's file system.
     pub(crate) fn device(&self) -> Option<u64> {
         self.levels.last().map(|level| level.attributes.id.0)
-    }
-
-    /// Returns whether the walk needs [`NestedDestination::Marked`] to go on.
-    pub(super) fn is_paused(&self) -> bool {
-        self.paused_at.is_some()
     }
 
     /// Returns failures since the last call that have no entry in the manifest. The name was too
@@ -152,8 +181,8 @@ impl SourceWalk {
         std::mem::take(&mut self.unlisted)
     }
 
-    /// Returns the next entry, or `None` at a [pause](Self::is_paused) and after the end of the
-    /// root. Calls `advance` for each step, and fails if it returns false.
+    /// Returns the next entry, or `None` after the end of the root. Calls `advance` for each step,
+    /// and fails if it returns false.
     pub(crate) fn next(
         &mut self,
         advance: &dyn Fn() -> bool,
@@ -181,7 +210,7 @@ impl SourceWalk {
                     mark: UNKNOWN,
                 }));
             }
-            let first = self.paused_at.take().or_else(|| level.names.next());
+            let first = level.names.next();
             let may_wait = self.has_directories_last && first.is_some();
             let later = || {
                 level
@@ -214,10 +243,6 @@ impl SourceWalk {
                 }
                 Err(WalkError::Excluded) => {}
                 Err(WalkError::InDestination) => return Err(leads_into_destination(&path)),
-                Err(WalkError::Paused(name)) => {
-                    self.paused_at = Some(OsString::from_vec(name));
-                    return Ok(None);
-                }
                 Err(WalkError::Unreadable(_, error)) if self.plan.strict => {
                     let path = self.at.join(&path);
                     return Err(SourceError::Unreadable { path, error: Arc::new(error) }.into());
@@ -245,7 +270,6 @@ enum WalkError {
     Excluded,
     /// A followed link leads into the destination, from which the transfer would remove its target.
     InDestination,
-    Paused(Vec<u8>),
     Unreadable(Vec<u8>, io::Error),
     LeftOut(Vec<u8>, EntryError),
 }
@@ -270,11 +294,6 @@ fn left_out(name: Vec<u8>, path: PathBuf, why: EntryError) -> ListedEntry {
     }
 }
 
-/// Returns the permission bits. Only an [`Inode`] has set-id and sticky bits.
-fn permissions(mode: u32) -> u16 {
-    (mode & 0o777) as u16
-}
-
 /// Converts a time to the format of a file version.
 pub(crate) fn nanoseconds(time: Timestamp) -> i128 {
     i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanoseconds)
@@ -291,7 +310,7 @@ mod tests {
     use crate::FailureReason;
 
     fn walk(at: &Path, delete: bool) -> SourceWalk {
-        let plan = Arc::new(TransferPlan { links: true, delete, ..TransferPlan::push() });
+        let plan = Arc::new(TransferPlan { delete, ..TransferPlan::push() });
         SourceWalk::new(RealVfs::shared(), at.to_owned(), RealVfs.open_dir(at).unwrap(), plan)
             .unwrap()
     }

@@ -23,30 +23,37 @@ pub(crate) fn unsupported_name(name: &OsStr) -> String {
 /// Returns the `n`th candidate for a file name: the name itself, `name (1).ext`, `name (2).ext` and
 /// so on.
 pub(crate) fn numbered(name: &OsStr, n: u64) -> OsString {
+    number_at(name, stem_len(name), n)
+}
+
+/// Returns the length of a file name without its extension.
+pub(crate) fn stem_len(name: &OsStr) -> usize {
     let bytes = name.as_bytes();
     // A leading dot marks a hidden file, not an extension. A very long extension leaves no room for
     // the number.
-    let stem_len = match bytes.iter().rposition(|byte| *byte == b'.') {
+    match bytes.iter().rposition(|byte| *byte == b'.') {
         Some(dot) if dot > 0 && bytes.len() - dot < 200 => dot,
         _ => bytes.len(),
-    };
-    number_at(name, stem_len, n)
+    }
 }
 
-/// Inserts the number `n` at a byte offset, unless it is 0. Shortens the part before it, if the
-/// name would become too long.
+/// Inserts the number `n` at a byte offset, unless it is 0.
 pub(crate) fn number_at(name: &OsStr, at: usize, n: u64) -> OsString {
     if n == 0 {
         return name.to_owned();
     }
+    insert_at(name, at, &format!(" ({n})"))
+}
+
+/// Inserts `mark` at a byte offset. Shortens the part before it, if the name would become too long.
+pub(crate) fn insert_at(name: &OsStr, at: usize, mark: &str) -> OsString {
     let (stem, extension) = name.as_bytes().split_at(at);
-    let number = format!(" ({n})");
-    let room = MAX_NAME.saturating_sub(number.len() + extension.len());
+    let room = MAX_NAME.saturating_sub(mark.len() + extension.len());
     let kept = match str::from_utf8(stem) {
         Ok(text) => text.floor_char_boundary(room),
         Err(_) => room.min(stem.len()),
     };
-    OsString::from_vec([&stem[..kept], number.as_bytes(), extension].concat())
+    OsString::from_vec([&stem[..kept], mark.as_bytes(), extension].concat())
 }
 
 /// The latest number that this node has given to each series of names, by the path without a
@@ -140,7 +147,7 @@ mod tests {
     fn hostile_names_do_not() {
         let long = "x".repeat(256);
         let hostile =
-            ["", ".", "..", "/", "/etc/passwd", "../up", "a/b", "a\0b", ".octopii-0.part", &long];
+            ["", ".", "..", "/", "/etc/passwd", "../up", "a/b", "a\0b", ".octopii-0.new", &long];
         for name in hostile {
             assert!(check_file_name(name).is_err(), "{name:?} must be refused");
         }

@@ -11,11 +11,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use octopii_vfs::{EntryKind, ExtendedAttributes, Status, VfsInode};
-use rustix::process::{getegid, geteuid, getgroups};
+use rustix::process::geteuid;
 
 use super::inode::{
     AttributeScope, MetadataPart, SET_GROUP_ID, SET_ID, WantedAttributes, WantedInode,
 };
+use super::protection::is_own_group;
 use crate::protocol::inode::{ACLS, Inode, is_portable};
 use crate::warnings::Warnings;
 
@@ -61,6 +62,9 @@ impl ArchiveRules {
             inode.mode &= !SET_ID;
         }
         inode.mode &= self.mode_mask | 0o7000;
+        if !self.includes(OsStr::new(ACLS[0])) {
+            inode.mode = inode.without_acl(inode.mode);
+        }
         let count = inode.attributes.len();
         inode.attributes.retain(|(name, _)| self.includes(name));
         if inode.attributes.len() < count {
@@ -104,6 +108,11 @@ impl AttributeScope for ArchiveRules {
 }
 
 impl ArchivedMetadata {
+    /// Returns whether the sender chooses the owner.
+    pub(crate) fn sets_owner(&self) -> bool {
+        self.rules.is_privileged
+    }
+
     /// Returns whether an existing entry needs no change.
     pub(crate) fn matches(&self, found: &Status, attributes: &ExtendedAttributes) -> bool {
         self.matches_but_for_owner(found, attributes)
@@ -117,11 +126,7 @@ impl ArchivedMetadata {
         // Other users than root can only move their own entries into one of their groups.
         let is_own = |(user, group)| {
             found.owner.is_some_and(|(now, _)| [now, user] == [own.as_raw(); 2])
-                && getgroups()
-                    .into_iter()
-                    .flatten()
-                    .chain([getegid()])
-                    .any(|own| own.as_raw() == group)
+                && is_own_group(group)
         };
         !self.matches_but_for_owner(found, attributes)
             || !has_failed
@@ -161,10 +166,12 @@ impl ArchivedMetadata {
         let owner = if rules.is_privileged { self.inode.owner } else { None };
         let mut with_owner = found;
         with_owner.owner = owner.or(found.owner);
+        let mode = self.mode(&with_owner);
         let wanted = WantedInode {
             owner,
             attributes: Some(self.attributes()),
-            mode: self.mode(&with_owner),
+            mode,
+            mode_without_acl: Some(self.inode.without_acl(mode)),
             modified: Some(self.inode.modified),
         };
 

@@ -21,7 +21,6 @@ use crate::receiver::write::storage::{
     too_large,
 };
 use crate::receiver::write::verifier::BlockVerifier;
-use crate::warnings::Warnings;
 use crate::{Destination, Digest, Existing, Location, TransferError, decode_name};
 
 /// An open destination. Verification and storage are separate, so that one block can be verified
@@ -42,9 +41,6 @@ pub(crate) struct OpenDestination {
     pub(crate) offered: Option<OfferExtension>,
     /// Further metadata of a file, in an archive transfer.
     pub(crate) archived: Option<Arc<ArchivedMetadata>>,
-    pub(crate) warnings: Arc<Warnings>,
-    /// Whether the sender has announced no size.
-    is_stream: bool,
 }
 
 /// Result of opening a destination.
@@ -136,8 +132,6 @@ impl OpenDestination {
             level,
             offered: None,
             archived: None,
-            warnings: Arc::default(),
-            is_stream: size.is_none(),
         })))
     }
 
@@ -191,8 +185,6 @@ impl OpenDestination {
             level,
             offered: None,
             archived: None,
-            warnings: Arc::default(),
-            is_stream: size.is_none(),
         }))
     }
 
@@ -236,20 +228,15 @@ impl OpenDestination {
                 temporary, name, existing, latest_numbers, attributes, ..
             } => {
                 let level = self.level.max(AckLevel::Verified);
-                let metadata =
-                    FileMetadata { attributes, archived: self.archived, warnings: self.warnings };
+                let offered = OfferExtension { attributes, ..self.offered.unwrap_or_default() };
+                let metadata = FileMetadata::offered(offered, self.archived);
                 let path = temporary.dir().join(&name);
                 if existing == Existing::Replace {
                     metadata.advise(temporary.vfs(), &path);
-                    if metadata.archived.is_none() {
-                        let new = Some(&**temporary.file());
-                        metadata.warnings.advise_of_owner(temporary.vfs(), &path, new);
-                    }
-                    if self.is_stream {
-                        metadata.inherit_mode(temporary.vfs(), &**temporary.file(), &path)?;
-                    }
+                    metadata.apply_to_replacement(temporary.vfs(), &**temporary.file(), &path)?;
+                } else {
+                    metadata.apply(&**temporary.file(), &path)?;
                 }
-                metadata.apply(&**temporary.file(), &path)?;
 
                 let vfs = Arc::clone(temporary.vfs_handle());
                 let dir = temporary.dir().to_owned();

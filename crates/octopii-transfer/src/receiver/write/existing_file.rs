@@ -145,8 +145,7 @@ impl ExistingFile {
     ) -> Option<SimilarFile> {
         let OfferedFile { dir, name, existing, size, extension: offered, archived } = file;
         let sample = offered.sample?;
-        let stated =
-            FileMetadata { attributes: offered.attributes, archived, warnings: Arc::default() };
+        let stated = FileMetadata::offered(offered, archived);
 
         let path = |n| dir.join(numbered(name, n));
         let mut numbers = BTreeSet::from([0]);
@@ -170,7 +169,11 @@ impl ExistingFile {
             (!is_other).then_some((path, file, version))
         })?;
 
-        let metadata = if existing == Existing::Replace { stated } else { FileMetadata::default() };
+        let metadata = if existing == Existing::Replace {
+            stated.limited_by(&*file)
+        } else {
+            FileMetadata::default()
+        };
         // A sample misses most small changes. Differences find them without a pass over both files.
         let modified = Timestamp::from_nanos(version.modified_ns);
         let is_older_version = (offered.differences || offered.references && size <= COVERED)

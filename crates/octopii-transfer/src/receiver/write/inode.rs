@@ -23,6 +23,8 @@ pub struct WantedInode<'a> {
     pub attributes: Option<WantedAttributes<'a>>,
     /// Permission bits. A symbolic link ignores them.
     pub mode: u32,
+    /// Takes the place of `mode` if the entry cannot get its ACL.
+    pub mode_without_acl: Option<u32>,
     /// Time of modification.
     pub modified: Option<Timestamp>,
 }
@@ -57,6 +59,7 @@ pub struct MetadataOutcome {
     /// Some file systems ignore a new owner without an error.
     pub(crate) lacks_owner: bool,
     pub(crate) has_lost_acl: bool,
+    lacks_acl: bool,
 }
 
 impl WantedInode<'_> {
@@ -77,8 +80,9 @@ impl WantedInode<'_> {
             Some(attributes) => attributes.write(target, found.mode, &mut written),
             None => false,
         };
+        let mode = self.mode_without_acl.filter(|_| written.lacks_acl).unwrap_or(self.mode);
         // The program would run with the rights of the wrong user.
-        let mode = if written.lacks_owner { self.mode & !SET_ID } else { self.mode };
+        let mode = if written.lacks_owner { mode & !SET_ID } else { mode };
         if found.kind != EntryKind::Link && (is_mode_disturbed || mode != found.mode) {
             written.note(MetadataPart::Mode, target.set_mode(mode));
         }
@@ -135,11 +139,15 @@ impl WantedAttributes<'_> {
                 // An ACL can take the permissions away again.
                 changes.sort_by_key(|(name, _)| *name == ACLS[0]);
                 for (name, value) in changes {
-                    written
-                        .note(MetadataPart::Attributes, target.set_extended_attribute(name, value));
+                    let set = target.set_extended_attribute(name, value);
+                    written.lacks_acl |= name == ACLS[0] && set.is_err();
+                    written.note(MetadataPart::Attributes, set);
                 }
             }
-            Err(e) => written.errors.push((MetadataPart::Attributes, e)),
+            Err(e) => {
+                written.lacks_acl = true;
+                written.errors.push((MetadataPart::Attributes, e));
+            }
         }
         true
     }

@@ -4,10 +4,14 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use octopii_vfs::{EntryKind, ExtendedAttributes, Status, Timestamp, Vfs, VfsFile};
+use octopii_vfs::{ExtendedAttributes, Status, Timestamp, Vfs, VfsFile};
 
+use crate::protocol::OfferExtension;
 use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::write::archived::ArchivedMetadata;
+use crate::receiver::write::protection::{
+    Protection, ProtectionError, check_replaceable, limit_mode,
+};
 use crate::warnings::Warnings;
 use crate::{TransferError, display_path};
 
@@ -16,12 +20,35 @@ use crate::{TransferError, display_path};
 pub(crate) struct FileMetadata {
     /// Permission bits and modification time.
     pub(crate) attributes: Option<(u16, Timestamp)>,
+    /// Whether the mode also applies in place of a file with a narrower one.
+    pub(crate) source_mode: bool,
     /// Further metadata, in an archive transfer.
     pub(crate) archived: Option<Arc<ArchivedMetadata>>,
-    pub(crate) warnings: Arc<Warnings>,
 }
 
 impl FileMetadata {
+    pub(crate) fn offered(offer: OfferExtension, archived: Option<Arc<ArchivedMetadata>>) -> Self {
+        let OfferExtension { attributes, source_mode, .. } = offer;
+        Self { attributes, source_mode, archived }
+    }
+
+    /// Returns the metadata for an `existing` file that stays.
+    pub(crate) fn limited_by(self, existing: &dyn VfsFile) -> Self {
+        // Without a known mode, the file stays private.
+        let existing = existing.mode().ok().flatten().unwrap_or(0);
+        let limited = |(_, modified)| (self.mode_in_place_of(existing) as u16, modified);
+        Self { attributes: self.attributes.map(limited), ..self }
+    }
+
+    /// A stream has no mode, and keeps the `existing` one.
+    fn mode_in_place_of(&self, existing: u32) -> u32 {
+        match self.attributes {
+            Some((mode, _)) if self.source_mode || self.archived.is_some() => mode.into(),
+            Some((mode, _)) => limit_mode(mode.into(), existing),
+            None => existing,
+        }
+    }
+
     /// Sets the metadata of the file for `path`. If the file system cannot store a part, that is
     /// only logged.
     pub(crate) fn apply(&self, file: &dyn VfsFile, path: &Path) -> Result<(), TransferError> {
@@ -32,25 +59,55 @@ impl FileMetadata {
         Self::set(file, path, mode.into(), Some(modified))
     }
 
-    /// Gives a stream, which has no mode, the permissions of the file at `path`, which it replaces.
-    pub(crate) fn inherit_mode(
+    /// Like [`apply`](Self::apply), for a new file that takes the place of the one at `path`.
+    pub(crate) fn apply_to_replacement(
         &self,
         vfs: &dyn Vfs,
         file: &dyn VfsFile,
         path: &Path,
     ) -> Result<(), TransferError> {
-        let (None, None, Some(dir), Some(name)) =
-            (self.attributes, &self.archived, path.parent(), path.file_name())
-        else {
-            return Ok(());
-        };
-        match vfs.open_dir(dir).and_then(|dir| dir.attributes(name.as_ref())) {
-            Ok(found) if found.kind == EntryKind::File => {
-                Self::set(file, path, found.mode & 0o777, None)
-            }
-            // Without a known mode, the file stays private.
-            _ => Ok(()),
+        let Some(old) = self.protection_at(vfs, path)? else { return self.apply(file, path) };
+        let mode = self.mode_in_place_of(old.mode);
+        let warnings = Warnings::default();
+        let passed = old.pass_on(file.inode(), mode, self.archived.is_some(), path, &warnings);
+        passed.map_err(|error| error.for_file(path))?;
+        log(&warnings, path);
+
+        if self.archived.is_some() {
+            return self.apply(file, path);
         }
+        Self::set(file, path, mode, self.attributes.map(|(_, modified)| modified))
+    }
+
+    /// Fails as [`apply_to_replacement`](Self::apply_to_replacement) would, before any content has
+    /// arrived. A dry run has no new `file`.
+    pub(crate) fn check_replacement(
+        &self,
+        vfs: &dyn Vfs,
+        file: Option<&dyn VfsFile>,
+        path: &Path,
+    ) -> Result<(), TransferError> {
+        let Some(old) = self.protection_at(vfs, path)? else { return Ok(()) };
+        let mode = self.mode_in_place_of(old.mode);
+        match file.and_then(|file| file.inode().and_then(|inode| inode.status()).ok()?.owner) {
+            Some(owner) => old.predict_for(owner, mode).map_err(|error| error.for_file(path)),
+            None => check_replaceable(vfs, path),
+        }
+    }
+
+    /// Returns what the file at `path` passes on to its replacement.
+    fn protection_at(
+        &self,
+        vfs: &dyn Vfs,
+        path: &Path,
+    ) -> Result<Option<Protection>, TransferError> {
+        let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
+        let sets_owner = self.archived.as_ref().is_some_and(|archived| archived.sets_owner());
+        if sets_owner || vfs.metadata(path).is_err() {
+            return Ok(None);
+        }
+        let read = || Protection::read(&*vfs.open_dir(dir)?, name.as_ref());
+        read().map_err(|error: ProtectionError| error.for_file(path))
     }
 
     fn set(
@@ -61,9 +118,7 @@ impl FileMetadata {
     ) -> Result<(), TransferError> {
         let warnings = Warnings::default();
         let set = warnings.set_attributes(path, modified, |time| file.set_attributes(mode, time));
-        for warning in warnings.take("".as_ref()) {
-            tracing::warn!(path = %display_path(path), "the content of the file was stored, but {}", warning.error.message);
-        }
+        log(&warnings, path);
         set.map_err(|e| TransferError::store("setting mode and time of", path, e))
     }
 
@@ -119,23 +174,26 @@ impl FileMetadata {
         Ok((file.mode()?, self.archived.as_ref().map(archive).transpose()?))
     }
 
-    /// Warns if the existing file at `path` is better protected than its replacement.
+    /// Warns if an archive removes the ACL of the existing file at `path`.
     pub(crate) fn advise(&self, vfs: &dyn Vfs, path: &Path) {
-        let (Some((mode, _)), Some(dir), Some(name)) =
-            (self.attributes, path.parent(), path.file_name())
+        let (Some(archived), Some(dir), Some(name)) =
+            (&self.archived, path.parent(), path.file_name())
         else {
             return;
         };
-        let Ok(dir) = vfs.open_dir(dir) else { return };
-        let Ok(found) = dir.attributes(name.as_ref()) else { return };
-        // The sender gets the advice too, and need not learn the directory.
-        self.warnings.advise_of_mode(name.as_ref(), &found, mode.into());
-        if let Some(archived) = &self.archived {
-            archived.advise_of_acls(
-                name.as_ref(),
-                &dir.extended_attributes(name.as_ref()).unwrap_or_default(),
-            );
+        if let Ok(present) =
+            vfs.open_dir(dir).and_then(|dir| dir.extended_attributes(name.as_ref()))
+        {
+            // The sender gets the advice too, and need not learn the directory.
+            archived.advise_of_acls(name.as_ref(), &present);
         }
+    }
+}
+
+fn log(warnings: &Warnings, path: &Path) {
+    for warning in warnings.take("".as_ref()) {
+        let message = warning.error.message;
+        tracing::warn!(path = %display_path(path), "the content of the file was stored, but {message}");
     }
 }
 

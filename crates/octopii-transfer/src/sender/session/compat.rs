@@ -17,21 +17,24 @@ pub(super) struct ChunkCapabilities {
     accepts_extension: bool,
     /// Whether an offer can have any of the [`OfferFeatures`].
     accepts_features: bool,
+    /// Whether an offer can have flags about the file that it would replace.
+    accepts_replacement_flags: bool,
 }
 
-/// The features of one offer that version 0.1.0 lacks. Only a pipe has the last one, which came
-/// with version 0.2.0, and a pipe has none of the others.
+/// The features of one offer that earlier versions lack.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct OfferFeatures {
     pub(super) has_inode: bool,
     pub(super) has_differences: bool,
     has_compressed_relay: bool,
-    has_no_replace: bool,
+    /// Whether it has a flag about the file that it would replace, which version 0.1.6 lacks.
+    has_replacement_flag: bool,
 }
 
 impl ChunkCapabilities {
     /// The capabilities of this version, which the sender assumes until the receiver refuses.
-    pub(super) const CURRENT: Self = Self { accepts_extension: true, accepts_features: true };
+    pub(super) const CURRENT: Self =
+        Self { accepts_extension: true, accepts_features: true, accepts_replacement_flags: true };
 
     /// Learns from the refusal of an offer. Returns whether the sender can now offer less.
     pub(super) fn fall_back(
@@ -41,6 +44,10 @@ impl ChunkCapabilities {
         offered: OfferFeatures,
     ) -> bool {
         let is_unparsed = matches!(code, FailureCode::Protocol | FailureCode::UnsupportedVersion);
+        if is_unparsed && offered.has_replacement_flag {
+            self.accepts_replacement_flags = false;
+            return true;
+        }
         if is_unparsed && offered.has_any() {
             if offered.has_inode {
                 tracing::warn!(%peer, "the receiver cannot keep owners and extended \
@@ -67,16 +74,17 @@ impl ChunkCapabilities {
         if !self.accepts_features {
             offer.inode = None;
             offer.compressed &= offer.relay.is_none();
-            if let Some(extension) = &mut offer.extension {
-                extension.differences = false;
-                extension.no_replace = false;
-            }
+            offer.extension.iter_mut().for_each(|extension| extension.differences = false);
+        }
+        if let Some(extension) = &mut offer.extension {
+            extension.source_mode &= self.accepts_replacement_flags;
+            extension.no_replace &= self.accepts_replacement_flags;
         }
         let features = OfferFeatures {
             has_inode: offer.inode.is_some(),
             has_differences: offer.extension.is_some_and(|extension| extension.differences),
             has_compressed_relay: offer.relay.is_some() && offer.compressed,
-            has_no_replace: offer.extension.is_some_and(|extension| extension.no_replace),
+            has_replacement_flag: offer.extension.is_some_and(|it| it.source_mode || it.no_replace),
         };
         offer.extension = self.accepts_extension.then_some(offer.extension.unwrap_or_default());
         features
@@ -85,7 +93,7 @@ impl ChunkCapabilities {
 
 impl OfferFeatures {
     fn has_any(self) -> bool {
-        self.has_inode || self.has_differences || self.has_compressed_relay || self.has_no_replace
+        self.has_inode || self.has_differences || self.has_compressed_relay
     }
 }
 

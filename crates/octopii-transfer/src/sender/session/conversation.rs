@@ -134,6 +134,9 @@ impl SendSession {
     /// Removes from an offer what the peer has refused before. Returns whether differences are
     /// still on offer.
     fn adapt_to_peer(&self, offer: &mut OfferBody) -> bool {
+        if let Some(extension) = &mut offer.extension {
+            extension.source_mode = self.plan.source_modes;
+        }
         let offered = self.capabilities.lock().restrict(offer);
         *self.offered.lock() = offered;
         if let Some(extension) = &mut offer.extension

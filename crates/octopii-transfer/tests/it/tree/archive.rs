@@ -101,11 +101,11 @@ async fn new_mode_does_not_reach_outer_hard_links() {
             a.send_archive(&b, |request| request.archive = archive).await.unwrap().unchanged,
             1
         );
-        chmod(&a.tree().join("f"), 0o644);
+        chmod(&a.tree().join("f"), 0o700);
         a.send_archive(&b, |request| request.archive = archive).await.unwrap();
         assert_eq!(
             [copy, backup].map(|path| fs::metadata(path).unwrap().mode() & 0o777),
-            [0o644, 0o600]
+            [0o700, 0o600]
         );
     }
 }

@@ -111,13 +111,13 @@ async fn packs_are_frames_of_packs() {
         let receiving = async {
             let mut hand = RawTree::accept(&mut acceptor).await;
             let (_, opening) = hand.read().await;
-            assert_eq!(opening[0], 128 | OFFERED);
+            assert_eq!(opening[0], 128 | 32 | OFFERED);
             hand.write(&message(READY, &[&[agreed][..], b"\x04tree"].concat())).await;
             let (mut entries, mut manifest, mut packed) = (Vec::new(), Vec::new(), None);
             while manifest.is_empty() || packed.is_none() {
                 let (tag, body) = hand.read().await;
                 match tag {
-                    4 => {
+                    16 => {
                         entries.extend_from_slice(&body[2..]);
                         hand.write(&super::raw_tree::verdicts(0, &[2, 2, 2])).await;
                     }

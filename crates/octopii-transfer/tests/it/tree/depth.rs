@@ -60,7 +60,7 @@ async fn earlier_receiver_gets_no_origin_and_128_levels() {
         hand.write(&message(3, &[7, 0, 0, 0])).await;
         let mut hand = RawTree::accept(&mut acceptor).await;
         let (_, second) = hand.read().await;
-        assert_eq!((first[0], second[0], &first[1..first.len() - 64]), (128, 0, &second[1..]));
+        assert_eq!((first[0], second[0], &first[1..first.len() - 64]), (128 | 32, 0, &second[1..]));
         hand.write(&message(READY, b"\0\x04tree")).await;
         hand.read().await.1
     };

@@ -66,8 +66,8 @@ async fn dry_run_predicts_the_transfer_and_changes_nothing() {
         put(&a.tree(), "b", format!("changed {round}").as_bytes());
         let _ = fs::remove_dir_all(a.tree().join("gone"));
         let _ = symlink("b", a.tree().join("link"));
-        chmod(&a.tree().join("a"), 0o600 + round);
-        chmod(&b.inbox().join("tree/d"), 0o500);
+        chmod(&a.tree().join("a"), 0o500 + round * 0o100);
+        chmod(&b.inbox().join("tree/d"), 0o555);
     }
     // For another source, the dry run selects a new directory.
     let c = Node::new(3);
@@ -97,9 +97,9 @@ async fn dry_run_fails_at_an_unreadable_directory() {
         let is_told = matches!(&error, TransferError::PeerFailed { refusal, .. }
             if refusal.code == FailureCode::Rejected && refusal.message.contains("the mode of"));
         assert!(is_told, "{mode:o}: {error}");
-        chmod(&dir, 0o700);
+        chmod(&dir, 0o755);
     }
-    chmod(&b.inbox().join("tree/d"), 0o500);
+    chmod(&b.inbox().join("tree/d"), 0o555);
     chmod(&b.inbox().join("tree/d/extra"), 0o500);
     let (foretold, _) = send(&a, &b, true).await.unwrap();
     assert_eq!(foretold.removed, 2);
@@ -113,7 +113,7 @@ async fn dry_run_fails_at_an_unreadable_directory() {
 #[simulated]
 async fn dry_run_reports_removals_after_a_failure() {
     let (a, b) = (Node::new(1), Node::new(2));
-    b.open_trees(|inbox| inbox.delete(true));
+    b.open_trees(|inbox| inbox.delete(true).links(false));
     put(&a.tree(), "f", b"");
     send(&a, &b, false).await.unwrap();
     put(&b.inbox(), "tree/extra", b"");

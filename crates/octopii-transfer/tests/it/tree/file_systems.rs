@@ -69,7 +69,10 @@ async fn coarse_times_send_only_changes() {
     );
     assert_eq!(counts(&a.send_tree(&b).await.unwrap()), (0, 3, 2, 0));
     set_time(&a, "d/small", 1_700_000_002_000);
-    assert_eq!(counts(&a.send_tree(&b).await.unwrap()), (1, 2, 2, 0));
+    assert_eq!(counts(&a.send_tree(&b).await.unwrap()), (0, 3, 2, 0), "its digest is equal");
+    let modified =
+        |tree: std::path::PathBuf| tree.join("d/small").metadata().unwrap().modified().unwrap();
+    assert_eq!(modified(b.inbox().join("tree")), modified(a.tree()));
 }
 
 /// The first version has a whole second, as after unpacking an archive.

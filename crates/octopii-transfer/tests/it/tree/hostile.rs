@@ -49,7 +49,7 @@ async fn unsafe_names_are_refused() {
         b"a/b",
         b"a\0b",
         b".octopii-trees",
-        b".octopii-0.part",
+        b".octopii-0.new",
         b"d/../../outside",
     ];
     hostile.sort_unstable();
@@ -198,21 +198,21 @@ async fn depth_number_and_bytes_are_limited() {
 async fn refused_directories_have_a_depth_limit() {
     let (a, b) = nodes();
     let mut hand = RawTree::open(&a, &b).await;
-    let mut nested = vec![directory(b".octopii-mine")];
+    let mut nested = vec![directory(b".octopii-00.new")];
     nested.extend((1..1024).map(|_| directory(b"d")));
     let verdicts = hand.page(&nested).await;
     assert_eq!((verdicts[0], &verdicts[1..]), ((3, 1), &[(3, 11); 1023][..]));
     // The deepest path has 4,095 bytes.
-    assert_eq!(hand.page(&vec![directory(b"d"); 1018]).await, [(3, 11); 1018]);
+    assert_eq!(hand.page(&vec![directory(b"d"); 1017]).await, [(3, 11); 1017]);
     assert_eq!(hand.page(&[file(b"f", 0)]).await, [(3, 11)]);
     hand.tell(&[directory(b"g")]).await;
     hand.expect_fail(7).await;
 
     let mut hand = RawTree::open_as(&a, &b, 8, "long").await;
-    let mut nested = vec![directory(b".octopii-mine")];
+    let mut nested = vec![directory(b".octopii-00.new")];
     nested.extend((0..15).map(|_| directory(&[b'd'; 255])));
     assert_eq!(hand.page(&nested).await.len(), 16);
-    assert_eq!(hand.page(&[directory(&[b'd'; 241]), file(&[b'f'; 255], 0)]).await, [(3, 11); 2]);
+    assert_eq!(hand.page(&[directory(&[b'd'; 239]), file(&[b'f'; 255], 0)]).await, [(3, 11); 2]);
     hand.tell(&[directory(&[b'd'; 255])]).await;
     hand.expect_fail(7).await;
     assert_eq!(b.hidden(false), [""; 0]);
@@ -258,15 +258,14 @@ async fn links_created_during_transfer_are_not_followed() {
     assert_eq!(outside.metadata().unwrap().permissions().mode() & 0o7777, 0o755);
     untouched(&b);
 
-    // The links exist before the transfer. A directory replaces the link.
+    // The links exist before the transfer. The directory fails.
     let mut hand = RawTree::open_as(&a, &b, 8, "tree").await;
     let verdicts = hand.page(&[directory(b"d"), file(b"precious", 4), end(), file(b"f", 4)]).await;
-    assert_eq!(verdicts, [(0, 0), (2, 0), (2, 0), (1, 0)]);
-    hand.pack(&[content(1, b"good")]).await;
+    assert_eq!(verdicts, [(3, 2), (3, 11), (0, 0), (1, 0)]);
     hand.tell(&[end()]).await;
     hand.finish_manifest().await;
     hand.expect_done().await;
-    assert_eq!(fs::read(tree.join("d/precious")).unwrap(), b"good");
+    assert!(tree.join("d").is_symlink());
     untouched(&b);
 
     // Replace the root by a link.
@@ -285,7 +284,7 @@ async fn links_created_during_transfer_are_not_followed() {
 
 #[simulated]
 async fn links_must_be_allowed_and_stay_inside() {
-    let (a, b) = nodes();
+    let (a, b) = nodes_with(|inbox| inbox.links(false));
     let hostile: [&[u8]; 6] =
         [b"/etc/passwd", b"../outside", b"..", b"d/../../outside", b"", b"a\0b"];
     let targets = |good: &[u8]| -> Vec<_> {

@@ -20,7 +20,7 @@ impl Node {
         let mut plan = TransferPlan::push();
         adjust(plan.set_purpose("tree".into()));
         let sent = self.transfer.execute(self.tree().into(), vec![to.addr()], plan).await.remove(0);
-        sent.map(|receipt| *receipt.tree.unwrap())
+        sent.or_else(TransferError::into_receipt).map(|receipt| *receipt.tree.unwrap())
     }
 }
 

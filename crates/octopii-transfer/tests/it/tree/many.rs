@@ -178,7 +178,7 @@ async fn crawl(mut chunks: Acceptor, mut trees: Acceptor) {
         let mut hand = RawTree::accept(&mut trees).await;
         hand.read().await;
         hand.write(&message(READY, b"\0\x04tree")).await;
-        assert_eq!(hand.read().await.0, 4);
+        assert_eq!(hand.read().await.0, 16);
         hand.write(&verdicts(0, &[2; 101])).await;
         let mut files = 0;
         while files < 100 {

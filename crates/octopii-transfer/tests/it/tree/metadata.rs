@@ -166,7 +166,7 @@ impl tracing::Subscriber for Advice {
 }
 
 #[simulated]
-async fn wider_mode_and_lost_acl_cause_one_warning_on_each_side() {
+async fn lost_acl_causes_one_warning_on_each_side() {
     Advice::take("guarded");
     for (is_tree, is_changed) in [(false, false), (false, true), (true, false), (true, true)] {
         let (a, b) = nodes(&Disk::default(), Existing::Replace);
@@ -187,14 +187,9 @@ async fn wider_mode_and_lost_acl_cause_one_warning_on_each_side() {
             }
             Advice::take("guarded")
         };
-        for mode in [0o640, 0o600, 0o711] {
+        for mode in [0o640, 0o600, 0o750] {
             assert_eq!(send_again(mode).await, [""; 0]);
         }
-        let lines = send_again(0o750).await;
-        assert!(
-            matches!(&lines[..], [line, told] if line == told && line.contains("mode 711, and gets the wider mode 750")),
-            "{lines:?}"
-        );
         if set_attribute(&copy, "system.posix_acl_access", Some(&acl(5))) {
             let lines = send_again(0o750).await;
             assert!(

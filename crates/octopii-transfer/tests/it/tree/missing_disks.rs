@@ -85,7 +85,7 @@ async fn empty_source_removes_nothing_without_force() {
 }
 
 #[simulated]
-async fn empty_mount_point_of_fstab_keeps_its_copy() {
+async fn mount_point_of_fstab_keeps_its_copy() {
     let (a, b, tables, point) = mirrored_disk().await;
     let fstab = format!("UUID=1 {} ext4 nofail 0 2\n", point.display());
     fs::write(tables.0.path().join("fstab"), fstab).unwrap();
@@ -97,6 +97,11 @@ async fn empty_mount_point_of_fstab_keeps_its_copy() {
     let report = send().await;
     assert_eq!((failed_paths(&report), report.omitted, report.removed), (vec!["media/disk"], 0, 1));
     assert_eq!(names(&b.inbox().join("tree/media/disk")), ["1.jpg", "2.jpg"]);
+
+    fs::write(point.join("stray"), "").unwrap();
+    assert_eq!(send().await.removed, 0);
+    fs::remove_file(point.join("stray")).unwrap();
+    drop(fs::remove_file(b.inbox().join("tree/media/disk/stray")));
 
     // This disk was really emptied.
     tables.set_mounted(Some(&point));

@@ -64,9 +64,9 @@ async fn excluded_content_keeps_its_directory() {
 }
 
 #[simulated]
-async fn other_types_are_replaced_without_removal() {
+async fn other_types_are_replaced_only_with_removal() {
     let (a, b) = (Node::new(1), Node::new(2));
-    b.open_trees(|inbox| inbox);
+    b.open_trees(|inbox| inbox.delete(true));
     let (tree, copy, outside) = (a.tree(), b.inbox().join("tree"), b.dir.path().join("outside"));
     put(&tree, "file", b"");
     fs::create_dir(tree.join("empty")).unwrap();
@@ -77,6 +77,9 @@ async fn other_types_are_replaced_without_removal() {
     ["empty", "file/d/f", "link/f"].iter().for_each(|path| put(&tree, path, b""));
     for dry_run in [true, false] {
         let options = TreeOptions { dry_run, ..TreeOptions::new("tree") };
+        let report = a.transfer.send_tree(b.addr(), &tree, options.clone()).await.unwrap();
+        assert_eq!((report.stored, report.failed), (0, 6));
+        let options = TreeOptions { delete: true, ..options };
         let report = a.transfer.send_tree(b.addr(), &tree, options).await.unwrap();
         assert_eq!((report.stored, report.failures), (3, vec![]));
     }

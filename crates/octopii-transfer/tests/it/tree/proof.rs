@@ -176,7 +176,7 @@ async fn old_spelling_is_removed_if_the_source_ignores_case() {
 #[simulated]
 async fn lookup_discloses_no_excluded_entry() {
     let (a, b) = (Node::new(1), endpoint(2));
-    ["open", "secret/key", ".octopii-own/file"].iter().for_each(|path| put(&a.tree(), path, b""));
+    ["open", "secret/key", ".octopii-trees/file"].iter().for_each(|path| put(&a.tree(), path, b""));
     let mut acceptor = b.acceptor(StreamKind::Tree).unwrap();
     let asking = async {
         let mut hand = RawTree::accept(&mut acceptor).await;
@@ -184,7 +184,7 @@ async fn lookup_discloses_no_excluded_entry() {
         hand.write(&message(READY, b"\0\x04tree")).await;
         hand.write(&message(
             UNLISTED,
-            b"missing\0open\0secret\0secret/key\0.octopii-own\0.octopii-own/file\0",
+            b"missing\0open\0secret\0secret/key\0.octopii-trees\0.octopii-trees/file\0",
         ))
         .await;
         let answers = loop {
@@ -394,30 +394,6 @@ async fn destination_behind_a_bind_mount_is_found_in_the_source() {
     assert!(
         a.tree().join("backup/tree/kept").exists() && !a.tree().join("backup/tree/file").exists()
     );
-}
-
-/// Such a receiver takes the greeting for a comment, and removes without a question.
-#[simulated]
-async fn earlier_receiver_gets_no_manifest_if_its_destination_holds_the_source() {
-    let (a, b) = (Node::new(1), endpoint(2));
-    put(&a.tree(), "build/index", b"");
-    let mut acceptor = b.acceptor(StreamKind::Tree).unwrap();
-    let receiving = async {
-        let mut hand = RawTree::accept(&mut acceptor).await;
-        hand.read().await;
-        let base = RealVfs.open_dir(a.tree().parent().unwrap()).unwrap();
-        let lock = base.lock_dir(Path::new("tree")).unwrap();
-        hand.write(&message(READY, b"\0\x04tree")).await;
-        (hand, lock)
-    };
-    let mut options = mirror();
-    options.send.idle_timeout = std::time::Duration::from_secs(5);
-    let (sent, _held) = tokio::join!(
-        a.transfer.send_tree(b.local_addr(), a.tree().join("build"), options),
-        receiving
-    );
-    let error = sent.unwrap_err().to_string();
-    assert!(error.contains("the source is the destination, or lies inside it"), "{error}");
 }
 
 #[simulated]

@@ -15,6 +15,7 @@ pub(crate) const DONE: u8 = 9;
 pub(crate) const FAIL: u8 = 10;
 const ALIVE: u8 = 11;
 const EXCLUDE: u8 = 15;
+const WELCOME: u8 = 24;
 
 /// A verdict or a result (0 to 3), and the code of its reason.
 pub(crate) type Told = (u8, u16);
@@ -24,6 +25,7 @@ pub(crate) struct RawTree {
     /// All encoded entries so far.
     manifest: Vec<u8>,
     entries: u64,
+    has_welcomed: bool,
 }
 
 impl RawTree {
@@ -70,17 +72,21 @@ impl RawTree {
     }
 
     fn over(raw: Raw) -> Self {
-        Self { raw, manifest: Vec::new(), entries: 0 }
+        Self { raw, manifest: Vec::new(), entries: 0, has_welcomed: false }
     }
 
     pub(crate) async fn write(&mut self, bytes: &[u8]) {
+        self.has_welcomed |= bytes.first() == Some(&WELCOME);
         self.raw.write(bytes).await;
     }
 
-    /// Returns the next message, except alive messages and the greeting.
+    /// Returns the next message, except alive messages and the greeting, which it answers.
     pub(crate) async fn read(&mut self) -> (u8, Vec<u8>) {
         match self.raw.read_but(ALIVE).await {
             (EXCLUDE, body) if body.starts_with(b"#octopii:source ") => {
+                if !self.has_welcomed {
+                    self.write(&message(WELCOME, &[0; 8])).await;
+                }
                 self.raw.read_but(ALIVE).await
             }
             other => other,

@@ -97,6 +97,10 @@ impl VfsDir for RecordingDir {
         self.0.create_dir(&self.spelled(path)).inspect(|()| self.name_changed(path))
     }
 
+    fn create_unfinished_dir(&self, path: &Path) -> io::Result<()> {
+        self.0.create_unfinished_dir(&self.spelled(path)).inspect(|()| self.name_changed(path))
+    }
+
     fn read_link(&self, path: &Path) -> io::Result<OsString> {
         match self.1.is_odd() {
             true => Ok(OsString::from("z".repeat(5000))),

@@ -71,7 +71,7 @@ async fn removal_is_limited_to_unlisted_files() {
     put(&tree, "d/theirs", b"");
     put(&tree, "\u{1}odd", b"");
     chmod(&tree.join("gone/x"), 0o500);
-    chmod(&tree.join("d"), 0o500);
+    chmod(&tree.join("d"), 0o555);
     fs::remove_dir_all(a.tree().join("gone")).unwrap();
     for path in ["b", "d/2"] {
         fs::remove_file(a.tree().join(path)).unwrap();
@@ -128,13 +128,7 @@ async fn excluded_files_are_neither_sent_nor_removed() {
     assert!(b.inbox().join("cache/there").exists());
     fs::remove_file(tree.join("d/cache")).unwrap();
     // Without the patterns, the receiver removes these files.
-    let (report, _) =
-        send_with(&a, &b, |options| TreeOptions { links: Links::KeepInside, ..options })
-            .await
-            .unwrap();
-    assert_eq!(failures(&report), [("link.log".to_owned(), FailureReason::Link)]);
-    fs::remove_file(a.tree().join("link.log")).unwrap();
-    send(&a, &b).await.unwrap();
+    send_with(&a, &b, |options| TreeOptions { links: Links::KeepInside, ..options }).await.unwrap();
     assert_eq!(read_tree(&tree), read_tree(&a.tree()));
 }
 

@@ -137,7 +137,7 @@ async fn what_is_not_sent_is_reported() {
     let tree = a.tree();
     put(&tree, "dir/file", b"x");
     put(&tree, "odd\nname", b"x");
-    put(&tree, ".octopii-0.part", b"x");
+    put(&tree, ".octopii-0.new", b"x");
     symlink("file", tree.join("dir/inside")).unwrap();
     symlink("../dir", tree.join("dir/up")).unwrap();
     symlink("/etc/passwd", tree.join("absolute")).unwrap();
@@ -146,10 +146,8 @@ async fn what_is_not_sent_is_reported() {
 
     let report = a.send_tree(&b).await.unwrap();
     let link = |name: &str| (name.to_owned(), FailureReason::Link);
-    let always = [link("absolute")];
-    let special = ("socket".to_owned(), FailureReason::UnsupportedType);
-    let links = [link("dir/inside"), link("dir/outside"), link("dir/up")];
-    let expected = [&always[..], &links, std::slice::from_ref(&special)].concat();
+    let omitted = |name: &str| (name.to_owned(), FailureReason::UnsupportedType);
+    let expected = ["absolute", "dir/inside", "dir/outside", "dir/up", "socket"].map(omitted);
     assert_eq!(failures(&report), expected);
     assert_eq!((counts(&report), report.is_complete()), ((2, 0, 2, 5), false));
     let theirs = next_event(&received).await.report;
@@ -157,9 +155,9 @@ async fn what_is_not_sent_is_reported() {
 
     let options = TreeOptions { links: Links::KeepInside, ..TreeOptions::new("tree") };
     let report = a.transfer.send_tree(b.addr(), &tree, options.clone()).await.unwrap();
-    assert_eq!(failures(&report), [&always[..], &[link("dir/outside"), special]].concat());
+    assert_eq!(failures(&report), [link("absolute"), link("dir/outside"), omitted("socket")]);
     assert_eq!(counts(&report), (2, 2, 2, 3));
-    assert_eq!(report.omitted, 3, "two links and the socket");
+    assert_eq!(report.omitted, 1, "only the socket");
     let inside = b.inbox().join("tree/dir/inside");
     assert_eq!(fs::read_link(inside).unwrap(), std::path::Path::new("file"));
     let again = a.transfer.send_tree(b.addr(), &tree, options).await.unwrap();

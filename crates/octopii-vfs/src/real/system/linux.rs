@@ -18,7 +18,7 @@ use rustix::io::{Errno, retry_on_intr};
 
 use super::{DirAccess, LookupScope, MountId, SystemCalls, device_of};
 use crate::real::inode::fchmod;
-use crate::real::inode::{extended_attributes, owner_ids, status_of, timestamps};
+use crate::real::inode::{acl, extended_attributes, owner_ids, status_of, timestamps};
 use crate::real::space::free_bytes;
 use crate::real::syncfs;
 use crate::{ExtendedAttributes, Names, SpecialFile, Status, Timestamp, VfsInode};
@@ -64,6 +64,12 @@ impl SystemCalls for LinuxCalls {
     fn open_inode(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Box<dyn VfsInode>, Errno> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         Ok(self.inode_of(openat(dir, name, flags, Mode::empty())?))
+    }
+
+    /// One call instead of three, and none that opens the file. A sender asks for every entry.
+    fn acl(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Option<Vec<u8>>, Errno> {
+        let path = Path::new(&format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name);
+        acl(|name, buffer| rustix::fs::lgetxattr(&path, name, buffer))
     }
 
     fn inode_of(&self, fd: OwnedFd) -> Box<dyn VfsInode> {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 
 use super::{SimFile, SimLock, SimVfs};
+use crate::dir::UNFINISHED_DIR_MODE;
 use crate::sim::faults::Operation;
 use crate::sim::names::{Directory, Ino};
 use crate::sim::state::{DiskState, LookupPath, SimInode};
@@ -88,6 +89,13 @@ impl VfsDir for SimDir {
         let directory =
             |state: &mut DiskState| Ok(state.add_node(SimInode::Directory(Directory::default())));
         self.create((Operation::CreateDir, "directory"), path, directory)
+    }
+
+    fn create_unfinished_dir(&self, path: &Path) -> io::Result<()> {
+        self.create((Operation::CreateDir, "directory"), path, |state| {
+            let directory = SimInode::Directory(Directory::default());
+            Ok(state.add_node_with_mode(directory, UNFINISHED_DIR_MODE))
+        })
     }
 
     fn read_link(&self, path: &Path) -> io::Result<OsString> {

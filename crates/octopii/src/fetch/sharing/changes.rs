@@ -51,7 +51,14 @@ pub(super) async fn watch(
     let opening = Arc::clone(&watched);
     let (path, id) = executor.blocking(move || opening.locate()).await?;
     let links = watched.share.copy_links;
-    let dir = Arc::new(WatchedDir::new(path, mounts, exclude, links, executor.clone()));
+    let dir = Arc::new(WatchedDir::new(
+        Arc::clone(&watched.vfs),
+        path,
+        mounts,
+        exclude,
+        links,
+        executor.clone(),
+    ));
     let unsent = Arc::<UnsentChanges>::default();
     let source = Arc::clone(&dir);
     let collected = [Arc::clone(&unsent)];

@@ -343,7 +343,9 @@ impl ShareServer {
         let noted = Arc::clone(&is_mixed);
         plan.on_mixed(Arc::new(move || noted.store(true, Ordering::Relaxed)));
         let sent = self.transfer.execute(source, vec![caller], plan).await.pop();
-        let mut summary = Summary::of(&sent.ok_or(TransferError::ShuttingDown)??);
+        let mut summary = Summary::of(
+            &sent.ok_or(TransferError::ShuttingDown)?.or_else(TransferError::into_receipt)?,
+        );
         if is_mixed.load(Ordering::Relaxed) {
             summary.set_mixed();
         }

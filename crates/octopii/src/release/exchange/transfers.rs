@@ -106,6 +106,10 @@ pub(crate) fn outcome(ended: Result<Option<&TreeReport>, &TransferError>) -> Res
             format!("this version of the release does not fit on the disk: {why}"),
         )
     };
+    let ended = match ended {
+        Err(TransferError::Incomplete(report)) => Ok(Some(&**report)),
+        other => other,
+    };
     match ended.map(|report| report.and_then(|report| report.errors().next())) {
         Ok(None) => Ok(()),
         Ok(Some(entry))

@@ -12,6 +12,7 @@ use octopii_rpc::{Bincode, Codec};
 use octopii_sha256::internal::Sha256;
 use octopii_transfer::display_path;
 use octopii_transfer::internal::hash_file;
+use octopii_transfer::internal::is_own_name;
 use octopii_vfs::{Attributes, DirHandle, EntryKind, FileHandle, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -28,9 +29,6 @@ const MAX_HASHED: usize = 1 << 16;
 
 /// Set-id, and writable by everyone. A hook can add the other write bits without causing a repair.
 const UNSAFE_BITS: u32 = 0o6002;
-
-/// Start of the names that no transfer sends.
-pub(crate) const OWN_NAMES: &[u8] = b".octopii-";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ManifestEntry {
@@ -110,7 +108,7 @@ pub(crate) fn scan(
     let mut summary = ManifestHasher::default();
     while let Some((names, dir)) = open.last_mut() {
         let Some(path) =
-            names.find(|name| !name.as_bytes().starts_with(OWN_NAMES)).map(|name| dir.join(name))
+            names.find(|name| !is_own_name(name.as_bytes())).map(|name| dir.join(name))
         else {
             open.pop();
             continue;
@@ -180,7 +178,7 @@ pub(crate) fn check(
     }
     let count = |dir: &Path| match depth {
         VerifyDepth::Full => {
-            Ok(files.list(dir)?.filter(|name| !name.as_bytes().starts_with(OWN_NAMES)).count())
+            Ok(files.list(dir)?.filter(|name| !is_own_name(name.as_bytes())).count())
         }
         VerifyDepth::Quick | VerifyDepth::Listed => Ok::<_, io::Error>(0),
     };

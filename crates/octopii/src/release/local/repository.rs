@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Bincode, Codec};
+use octopii_transfer::internal::is_own_name;
 use octopii_transfer::{Digest, display_path};
 use octopii_vfs::{
     DirHandle, FileHandle, LockGuard, OpenMode, Timestamp, Vfs, create_dir_all_durable, read_file,
@@ -22,7 +23,7 @@ use serde::de::DeserializeOwned;
 
 use super::error::{DiskErrorCause, ReleaseDiskError, failed};
 use super::manifest::{
-    self, ManifestEntry, ManifestEntryKind, ManifestWriter, OWN_NAMES, VerifiedDigests, VerifyDepth,
+    self, ManifestEntry, ManifestEntryKind, ManifestWriter, VerifiedDigests, VerifyDepth,
 };
 use crate::certificates::now;
 
@@ -194,7 +195,7 @@ impl VersionRepository {
         let path = self.path.join(place);
         let hidden = |dir: &Path| {
             let names = self.dir.list(dir).map_err(failed(&path))?;
-            let names = names.filter(|name| name.as_encoded_bytes().starts_with(OWN_NAMES));
+            let names = names.filter(|name| is_own_name(name.as_encoded_bytes()));
             Ok::<_, ReleaseDiskError>(names.map(|name| dir.join(name)).collect::<Vec<_>>())
         };
         let clear = |dir: &Path| hidden(dir)?.iter().try_for_each(|it| self.remove_tree(it));

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap};
+use std::collections::BinaryHeap;
 use std::ffi::{OsStr, OsString};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -11,15 +11,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_raft::internal::releases::Content;
-use octopii_transfer::internal::{
-    BrokenLink, CopyLinks, FollowedLinks, Link, RESERVED, is_users_reserved_name,
-};
+use octopii_transfer::internal::{BrokenLink, CopyLinks, FollowedLinks, Link};
 use octopii_transfer::{Exclude, Source, display_path};
 use octopii_vfs::{
     Attributes, DirHandle, DirLayer, EntryKind, ExtendedAttributes, FileKind, Names, OpenMode,
     Status, Vfs, VfsDir,
 };
-use parking_lot::Mutex;
 
 use super::access::{is_public, plain_mode};
 use super::error::{DiskErrorCause, ReleaseDiskError, failed};
@@ -30,9 +27,6 @@ use super::site::MARKER;
 
 /// Number of the largest files that a publisher can name to a member. They fit into one request.
 const MAX_LARGEST: usize = 1 << 15;
-
-/// Number of the files with reserved names that get a warning.
-const MAX_RESERVED: usize = 24;
 
 /// A directory without its excluded entries, or a file as the only entry of one. The digest and the
 /// upload both read this view, so they agree on the entries and on their [modes](super::access).
@@ -48,15 +42,12 @@ pub(crate) struct ReleaseSource {
     copies_links: bool,
     /// Hash of the metadata at the first reading.
     stamp: u64,
-    /// The first files of the user that are left out for their names.
-    reserved: Arc<Mutex<BTreeSet<PathBuf>>>,
 }
 
 /// What the first reading of a source has found beside its content.
 #[derive(Debug, Default)]
 pub(crate) struct SourceScan {
     links: AbsoluteLinks,
-    reserved: BTreeSet<PathBuf>,
     largest: BinaryHeap<Reverse<(FileSize, PathBuf)>>,
 }
 
@@ -96,10 +87,7 @@ impl ReleaseSource {
                 "{} has no files to publish: check the path and the build",
                 display_path(path)
             ))),
-            (content, stamp) => {
-                source_scan.reserved = selection.reserved.lock().clone();
-                Ok((Self { stamp, ..selection }, content, source_scan))
-            }
+            (content, stamp) => Ok((Self { stamp, ..selection }, content, source_scan)),
         }
     }
 
@@ -146,7 +134,6 @@ impl ReleaseSource {
                         file,
                         copies_links: false,
                         stamp: 0,
-                        reserved: Arc::default(),
                     }
                 }
                 _ => {
@@ -159,7 +146,6 @@ impl ReleaseSource {
                         file: None,
                         copies_links: false,
                         stamp: 0,
-                        reserved: Arc::default(),
                     }
                 }
             },
@@ -210,8 +196,12 @@ impl ReleaseSource {
         let ManifestEntryKind::Link(target) = &entry.kind else { return Ok(()) };
         let target = Path::new(OsStr::from_bytes(target));
         let path = self.typed.join(entry.path());
-        let resolves = vfs.canonicalize(&self.real.join(entry.path())).is_ok();
-        if !resolves || !climbs_out(self, entry.path(), target).map_err(failed(&path))? {
+        // A link that this user must not follow can have a target.
+        let dangles = || {
+            let resolved = vfs.canonicalize(&self.real.join(entry.path()));
+            resolved.is_err_and(|e| e.kind() != io::ErrorKind::PermissionDenied)
+        };
+        if !climbs_out(self, entry.path(), target).map_err(failed(&path))? || dangles() {
             return Ok(());
         }
         Err(invalid(format!(
@@ -263,9 +253,7 @@ impl ReleaseSource {
 impl SourceScan {
     /// Returns what the publisher should know about the source.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let left_out =
-            self.reserved.iter().map(|path| format!("{} {RESERVED}", display_path(path)));
-        self.links.warning().into_iter().chain(left_out).collect()
+        self.links.warning().into_iter().collect()
     }
 
     fn add(&mut self, source: &Path, entry: &ManifestEntry) {
@@ -318,14 +306,7 @@ impl DirLayer for ReleaseSource {
             return Ok([name.clone()].into_iter().collect());
         }
         let (base, located) = self.locate(dir);
-        let names: Names =
-            base.list(&located)?.filter(|name| !self.is_excluded(&dir.join(name))).collect();
-
-        let mut reserved = self.reserved.lock();
-        let room = MAX_RESERVED - reserved.len();
-        let left_out = names.clone().filter(|name| is_users_reserved_name(name.as_bytes()));
-        reserved.extend(left_out.take(room).map(|name| dir.join(name)));
-        Ok(names)
+        Ok(base.list(&located)?.filter(|name| !self.is_excluded(&dir.join(name))).collect())
     }
 
     fn names(&self, dir: &Path) -> io::Result<Vec<OsString>> {

@@ -459,7 +459,7 @@ async fn hidden_files_of_an_interrupted_repair_are_removed() {
         let place = world.path(&format!("srv/versions/{version}"));
         let before = tree(&place);
         for name in
-            [".octopii-partial/lock", "files/.octopii-1-1.new", "files/sub/.octopii-1-2.new"]
+            [".octopii-staging-0/lock", "files/.octopii-1-1.new", "files/sub/.octopii-1-2.new"]
         {
             world.write(&format!("srv/versions/{version}/{name}"), "");
         }

@@ -143,5 +143,5 @@ async fn blocked_consumers_leave_threads_for_everything_else() {
     let served = peer.fetch_digest(digest, [node.local_addr()], dir.path().join("served"));
     in_time("the fetch of a peer", served).await.unwrap();
     in_time("a push", node.transfer(&fetched.path, peer.local_addr())).await.unwrap();
-    in_time("a release", node.releases().put("site", copies(dir.path()))).await.unwrap();
+    in_time("a release", node.releases().put("site", &fetched.path)).await.unwrap();
 }

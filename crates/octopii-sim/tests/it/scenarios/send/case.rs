@@ -32,6 +32,18 @@ pub(super) struct Case {
     pub(super) earlier_attempt: Option<SourceChange>,
     /// Whether another command copies to the first host at the same time.
     pub(super) has_rival: bool,
+    /// Whether the destinations have other files under the names of the sources.
+    pub(super) has_older_copy: bool,
+    /// What a further command then finds in its directory.
+    pub(super) obstacle: Option<Obstacle>,
+}
+
+/// An entry that a copy with default options can neither deliver nor leave out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    LinkOutOfSource,
+    LinkAtDestination,
+    FileInPlaceOfDirectory,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,6 +149,8 @@ impl Case {
             has_timeout: rng.one_in(2),
             earlier_attempt: None,
             has_rival: rng.one_in(5),
+            has_older_copy: false,
+            obstacle: None,
         };
 
         let changes = [
@@ -153,6 +167,13 @@ impl Case {
             case = Self { transport: Transport::Auto, ..case.healthy() };
         }
         case.draw_special_hosts(rng);
+
+        use Obstacle::{FileInPlaceOfDirectory, LinkAtDestination, LinkOutOfSource};
+        case.has_older_copy = !matches!(job, JobKind::Release { .. }) && !rng.one_in(3);
+        if matches!(job, JobKind::Copy { quorum: None } | JobKind::Get) && !rng.one_in(3) {
+            let all = [LinkOutOfSource, LinkAtDestination, FileInPlaceOfDirectory];
+            case.obstacle = Some(rng.pick(&all));
+        }
         case
     }
 

@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::files::PRIVATE;
+
 /// Smaller writes are those of journals and records.
 const CONTENT: usize = 4096;
 
@@ -28,6 +30,8 @@ pub(super) struct Writes {
     pub(super) content_bytes: u64,
     pub(super) latest: Option<Instant>,
     pub(super) latest_content: Option<Instant>,
+    /// Whether it has created a file in the copy of a private directory while that was open.
+    pub(super) has_exposed: bool,
 }
 
 type LockSlot = Mutex<Option<Box<dyn LockGuard>>>;
@@ -100,6 +104,12 @@ impl DirLayer for OnDisk<DirHandle> {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
+        if mode == OpenMode::CreateNew
+            && let Some(dir) = path.parent().filter(|dir| dir.ends_with(PRIVATE))
+            && self.0.attributes(dir)?.mode & 0o077 != 0
+        {
+            self.1.writes.send_modify(|writes| writes.has_exposed = true);
+        }
         Ok(Arc::new(OnDisk(self.0.open(path, mode)?, self.1.clone())))
     }
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +12,10 @@ use octopii_vfs::{LockGuard, RealVfs, Vfs};
 
 use super::case::{LARGE, SourceChange, SourceShape};
 
-const SMALL: u64 = 5_000;
+pub(super) const SMALL: u64 = 5_000;
+
+/// The directory in a source that only its owner can enter.
+pub(super) const PRIVATE: &str = "css";
 
 /// The content of each file below a path. That of a single file has the empty path.
 type Contents = BTreeMap<PathBuf, Vec<u8>>;
@@ -30,6 +34,10 @@ pub(super) fn create(path: &Path, shape: SourceShape, generation: u64, change: S
             for name in ["index", "css/main", "css/print"] {
                 write(&path.join(name), SMALL, generation);
             }
+            set_mode(&path.join(PRIVATE), 0o700);
+            if !path.join("home").is_symlink() {
+                symlink("index", path.join("home")).unwrap();
+            }
         }
     }
     if shape == SourceShape::LargeDirectory && change == SourceChange::Type {
@@ -45,10 +53,15 @@ pub(super) fn write(path: &Path, len: u64, generation: u64) {
     Rng::labelled(generation, path.file_name().unwrap().to_str().unwrap()).fill(&mut content);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, content).unwrap();
+    set_mode(path, 0o644);
 
     // A sender waits for a file that has just changed, by the real clock.
     let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000 + generation);
     fs::File::open(path).unwrap().set_modified(modified).unwrap();
+}
+
+pub(super) fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
 }
 
 /// Locks the copy of `source` in `dir`, as another command does.

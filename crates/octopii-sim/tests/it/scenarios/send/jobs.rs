@@ -19,11 +19,11 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::case::{Case, JobKind, LARGE, RETRIES, SourceChange, SourceShape, TIMEOUT};
-use super::files;
 use super::fleet::{BREAKING_JOB, Command, Fleet};
 use super::record::Recorder;
 use super::rules::{self, Places, Run};
 use super::source_host;
+use super::{existing, files};
 
 /// Longest time for a watch to bring its hosts up to date.
 const WATCH_PATIENCE: Duration = Duration::from_secs(300);
@@ -44,6 +44,9 @@ pub(super) async fn run(fleet: &Fleet) {
         run_command(&first, &places, Vec::new(), StopSignal::never()).await.unwrap();
     }
     create(2, SourceChange::Nothing);
+    if case.has_older_copy {
+        existing::create_older_copy(&places);
+    }
     if let Some(change) = case.earlier_attempt
         && has_large_source(case)
     {
@@ -63,7 +66,21 @@ pub(super) async fn run(fleet: &Fleet) {
 
     // A lost remote side can still write until it gives up.
     sleep(2 * SILENCE).await;
+    let has_succeeded = result.is_ok();
     rules::check(&Run { command: &command, places: &places, result, duration });
+    let copies_all =
+        matches!(case.job, JobKind::Copy { quorum: None } | JobKind::Get | JobKind::Watch);
+    existing::check(&command, &places, has_succeeded && copies_all);
+
+    if let Some(obstacle) = case.obstacle
+        && has_succeeded
+        && places.sources.last().is_some_and(|source| source.is_dir())
+    {
+        obstacle.create(&places);
+        let command = fleet.command(case.clone());
+        let result = run_command(&command, &places, Vec::new(), StopSignal::never()).await;
+        obstacle.check(&places, &result);
+    }
 }
 
 fn has_large_source(case: &Case) -> bool {

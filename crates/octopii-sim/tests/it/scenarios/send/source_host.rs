@@ -61,7 +61,8 @@ impl SourcePlanner for KnownItems {
                 Permit::file(name)
             }
         };
-        let permits = Permits { items: items.iter().map(permit).collect(), ..Permits::default() };
+        let permitted = items.iter().map(permit).collect();
+        let permits = Permits { items: permitted, links: true, ..Permits::default() };
         let options = TransferPlan::push();
         Ok(Ok(DelegatedPlan { items, options, mode: SendMode::Copy, permits, file: None }))
     }

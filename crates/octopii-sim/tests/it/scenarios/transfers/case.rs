@@ -238,13 +238,12 @@ impl Generator {
                     moved.push((path.clone(), at));
                     continue;
                 }
+                // Only `delete` replaces an entry of another type.
+                3 if !options.delete => entry.clone(),
                 3 if is_free && entry.kind != EntryKind::File => self.file(),
                 3 if is_free && self.rng.one_in(2) => self.link(),
                 3 if is_free => {
-                    // Only `delete` replaces a directory with entries.
-                    if options.delete {
-                        older.insert(path.join("inner"), self.file());
-                    }
+                    older.insert(path.join("inner"), self.file());
                     self.entry(EntryKind::Directory, Vec::new())
                 }
                 4 => self.entry(entry.kind, entry.content.clone()),

@@ -363,6 +363,10 @@ impl VfsDir for Mount {
         self.change_name(path, |path| self.root.create_dir(path))
     }
 
+    fn create_unfinished_dir(&self, path: &Path) -> io::Result<()> {
+        self.change_name(path, |path| self.root.create_unfinished_dir(path))
+    }
+
     fn read_link(&self, path: &Path) -> io::Result<OsString> {
         let path = self.begin(Call::Look, path)?;
         match self.find(&path)?.1.kind {

@@ -53,7 +53,6 @@ pub(super) fn nothing_is_lost(case: &Case, history: &History, copy: &Tree) -> Ve
     let is_file = |tree: &Tree, path: &Path| tree.get(path).is_some_and(|entry| !entry.is_dir());
     for (path, old) in case.older.iter().filter(|(_, old)| !old.is_dir()) {
         let has_stayed = versions.iter().all(|tree| is_file(tree, path));
-        // Also without `delete`, a directory replaces a file.
         let is_spared =
             case.is_excluded(path) || !(case.options.delete || case.source.contains_key(path));
         if has_stayed && !is_file(copy, path)

@@ -135,16 +135,15 @@ fn write(
     let at = root.staging.beside(&wanted.path);
     let file = root.base.open(&at, OpenMode::CreateNew).map_err(failed("creating a file"))?;
     // The mode is set last. Until then, no other user can read the file.
-    let written = file
-        .write_all_at(content, 0)
-        .and_then(|()| wanted.metadata.set_on_file(&*file, &wanted.path, &root.warnings));
-    // Through this handle, because some file systems report a failed write to no other one.
-    let written = written.and_then(|()| if root.syncs_each() { file.sync_all() } else { Ok(()) });
+    let fill = || {
+        file.write_all_at(content, 0).map_err(failed("writing"))?;
+        wanted.metadata.set_on_file(&*file, &wanted.path, &root.warnings)?;
+        // Through this handle, because some file systems report a failed write to no other one.
+        if root.syncs_each() { file.sync_all().map_err(failed("writing")) } else { Ok(()) }
+    };
+    let written = fill();
     drop(file);
-    if let Err(e) = written {
-        root.staging.discard(&at);
-        return Err(failed("writing")(e));
-    }
+    written.inspect_err(|_| root.staging.discard(&at))?;
     Ok(at)
 }
 
@@ -248,10 +247,10 @@ impl CommitBatch {
         let Some(metadata) = &file.metadata else { return Some(file) };
         if file.is_link {
             metadata.set_inode(|| self.base.open_inode(&file.at), &file.path);
-        } else if let Err(e) =
+        } else if let Err(failure) =
             metadata.set_on_hidden(&*self.base, &file.at, &file.path, &self.warnings)
         {
-            self.fail(file, failed("setting mode and time")(e));
+            self.fail(file, failure);
             return None;
         }
         Some(file)

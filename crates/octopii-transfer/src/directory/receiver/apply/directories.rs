@@ -7,22 +7,22 @@ use std::sync::Arc;
 use octopii_vfs::{Attributes, EntryKind};
 
 use super::DecisionApplier;
+use super::directory_mode::{self, limited};
 use super::open_dir::{DirState, OpenDir};
 use super::page::{DeferredWork, PageResult, PendingDirMetadata, SettledEntry};
 use crate::directory::path::MAX_DEPTH;
 use crate::directory::protocol::EntryVerdict;
 use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::hidden_files::probe::NameSimilarity;
-use crate::directory::receiver::manifest::{DirEnd, IncomingEntry};
-use crate::directory::receiver::metadata::{Metadata, SetMetadata};
+use crate::directory::receiver::manifest::{DirEnd, IncomingEntry, ListedKind, ManifestItem};
+use crate::directory::receiver::metadata::{Metadata, SetMetadata, is_unfinished};
 use crate::directory::receiver::rules::EntryPlace;
 use crate::directory::receiver::target_dir::TargetDir;
 use crate::receiver::write::archived::ArchiveRules;
 use crate::receiver::write::inode::SET_GROUP_ID;
+use crate::receiver::write::protection::STICKY;
 use crate::released_text::NOT_PRUNED;
 use crate::{EntryOutcome, Existing, FailureReason, TransferError};
-
-const STICKY: u32 = 0o1000;
 
 /// What its directory knows about an entry.
 #[derive(Debug, Clone, Copy)]
@@ -41,6 +41,37 @@ impl DecisionApplier {
         self.begin_pruning(root, &mut dir)?;
         self.dirs.push(dir);
         Ok(())
+    }
+
+    /// Notes the mode of the source of that root.
+    pub(crate) fn note_root_mode(
+        &mut self,
+        root: &TargetDir,
+        mode: u32,
+    ) -> Result<(), EntryFailure> {
+        match self.dirs.first_mut() {
+            Some(dir) if !root.is_shared() => note_source_mode(root, dir, mode, self.open.dry_run),
+            _ => Ok(()),
+        }
+    }
+
+    /// Takes from an entry the permissions that its directory should have denied.
+    pub(crate) fn withhold_permissions(&self, item: &mut ManifestItem) {
+        let mut dirs = self.dirs.iter().rev();
+        let (parent, mode, inode) = match item {
+            ManifestItem::End(DirEnd { stated, .. }) => {
+                (dirs.nth(1), Some(&mut stated.mode), &mut stated.inode)
+            }
+            ManifestItem::Entry(IncomingEntry { content, inode, .. }) => match content {
+                ListedKind::File { mode, .. } => (dirs.next(), Some(mode), inode),
+                ListedKind::Directory { mode, .. } => (dirs.next(), mode.as_mut(), inode),
+                _ => return,
+            },
+        };
+        let withheld = parent.map_or(0, |parent| parent.withheld);
+        for mode in mode.into_iter().chain(inode.as_mut().map(|inode| &mut inode.mode)) {
+            *mode &= !withheld;
+        }
     }
 
     /// Notes that the source has an entry, so that nothing under its name is removed.
@@ -100,6 +131,9 @@ impl DecisionApplier {
         let EntryPlace { root, listed, .. } = place;
         let mut dir =
             if listed.is_root() { self.open_root(root) } else { self.create_or_open(place)? };
+        if let ListedKind::Directory { mode: Some(mode), .. } = listed.content {
+            note_source_mode(root, &mut dir, mode, self.open.dry_run)?;
+        }
         if !self.open.dry_run
             && let Some(setter) = &setter
             && let Some(inode) = &listed.inode
@@ -130,6 +164,12 @@ impl DecisionApplier {
         }
         let mut metadata = Metadata::new(archive, &dir.path, end.stated, dir.setter.clone());
         metadata.mode |= dir.special | self.conventions.directory_mode;
+        if let Some(precedence) = root.precedence
+            && metadata.archived.is_none()
+        {
+            let own = dir.found_mode.filter(|mode| !precedence.modes && !is_unfinished(*mode));
+            metadata.mode = limited(metadata.mode, own.unwrap_or(0o777));
+        }
         // The root of a bundle is no copy of the source's directory.
         let is_copy = !root.is_shared() || dir.setter.is_some();
         // Rules with a setter report their own changes.
@@ -179,7 +219,8 @@ impl DecisionApplier {
 
     fn open_dir(&self, path: &Path, state: DirState, found: &Attributes) -> OpenDir {
         let mut dir = OpenDir::new(path.to_owned(), state, &self.extras);
-        dir.special = found.mode & (SET_GROUP_ID | STICKY);
+        let kept = if is_unfinished(found.mode) { SET_GROUP_ID } else { SET_GROUP_ID | STICKY };
+        dir.special = found.mode & kept;
         if state == DirState::Existing {
             dir.found_mode = Some(found.mode);
             dir.found_time = Some(found.modified);
@@ -219,7 +260,11 @@ impl DecisionApplier {
         if self.open.dry_run && place.is_new {
             return Ok(None);
         }
-        match base.create_dir(path).and_then(|()| place.root.predict_creation(path)) {
+        let create = || match place.root.precedence {
+            Some(_) => base.create_unfinished_dir(path),
+            None => base.create_dir(path),
+        };
+        match create().and_then(|()| place.root.predict_creation(path)) {
             Ok(()) => return Ok(None),
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
             Err(e) => return Err(failed("creating the directory")(e)),
@@ -237,11 +282,28 @@ impl DecisionApplier {
             ));
         }
         if !self.open.dry_run {
-            base.remove_file(path).map_err(failed("removing the file with this name"))?;
-            base.create_dir(path).map_err(failed("creating the directory"))?;
+            if !place.root.publisher.keep_edit(base, None, path)? {
+                base.remove_file(path).map_err(failed("removing the file with this name"))?;
+            }
+            create().map_err(failed("creating the directory"))?;
         }
         Ok(None)
     }
+}
+
+fn note_source_mode(
+    root: &TargetDir,
+    dir: &mut OpenDir,
+    mode: u32,
+    is_dry_run: bool,
+) -> Result<(), EntryFailure> {
+    dir.special |= mode & STICKY;
+    let is_wider =
+        dir.found_mode.is_some_and(|found| (found & !mode & 0o077 | mode & !found & STICKY) != 0);
+    if is_wider && !is_dry_run {
+        dir.withheld = directory_mode::close(root, &dir.path, mode)?;
+    }
+    Ok(())
 }
 
 fn state_of(root: &TargetDir) -> DirState {

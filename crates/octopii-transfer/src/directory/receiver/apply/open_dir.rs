@@ -11,12 +11,13 @@ use octopii_vfs::{DirHandle, Names, Timestamp};
 
 use super::removal::in_removal_order;
 use crate::TransferError;
-use crate::directory::path::{MAX_NAME, is_own_name};
+use crate::directory::path::MAX_NAME;
 use crate::directory::receiver::hidden_files::probe::SimilarNames;
 use crate::directory::receiver::manifest::ManifestOrder;
 use crate::directory::receiver::metadata::{Metadata, SetMetadata};
 use crate::directory::receiver::target_dir::TargetDir;
 use crate::directory::receiver::unlisted::UnlistedPaths;
+use crate::protocol::name::is_own_name;
 
 /// An open directory. Its end has not arrived yet.
 #[derive(Debug)]
@@ -29,8 +30,10 @@ pub(super) struct OpenDir {
     earlier_extras: usize,
     /// Whether a listed entry exists under a name that `present` lacks.
     pub(super) has_alias: bool,
-    /// Its set-group-id and sticky bits. They stay, unless the manifest has such bits too.
+    /// Its set-group-id and sticky bits, and the sticky bit of its source. An archive has its own.
     pub(super) special: u32,
+    /// Permission bits that its entries must lack, because it is more open than its source.
+    pub(super) withheld: u32,
     /// Its mode before the transfer. `None` for a new directory.
     pub(super) found_mode: Option<u32>,
     /// Its time before the transfer. `None` once an entry changes, which explains another time.
@@ -59,6 +62,7 @@ impl OpenDir {
             earlier_extras: extras.groups(),
             has_alias: false,
             special: 0,
+            withheld: 0,
             found_mode: None,
             found_time: None,
             similar: SimilarNames::default(),
@@ -186,7 +190,7 @@ mod tests {
             "a".repeat(MAX_NAME + 1),
             "a".repeat(MAX_NAME),
             "b".into(),
-            format!("{TEMPORARY_PREFIX}x"),
+            format!("{TEMPORARY_PREFIX}1.new"),
         ];
         let present: Names = names.iter().map(Into::into).collect();
         let mut extras = UnlistedPaths::default();

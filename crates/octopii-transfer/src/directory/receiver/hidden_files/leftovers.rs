@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 
 use octopii_vfs::{EntryKind, STAGING_PREFIX, VfsDir, staging_name};
 
-use crate::directory::path::{MAX_DIRECTORY_PATH, MAX_NAME, is_own_name};
+use crate::directory::path::{MAX_DIRECTORY_PATH, MAX_NAME};
+use crate::protocol::name::is_own_name;
 use crate::receiver::partial::retention::if_present;
 use crate::receiver::partial::sweep::PartialFileSweeper;
 use crate::receiver::partial::unused_dir::is_locked;

@@ -7,9 +7,9 @@ use std::path::Path;
 use octopii_transport::{NodeId, PeerIdentity, PeerRole};
 use octopii_vfs::{Timestamp, VfsDir, staging_name};
 
-use crate::directory::path::is_own_name;
 use crate::directory::protocol::TreeOrigin;
 use crate::protocol::framing::{BodyReader, Malformed, put_time};
+use crate::protocol::name::is_own_name;
 use crate::{Digest, TransferId};
 
 const VERSION: u8 = 3;

@@ -220,6 +220,6 @@ impl OwnerRecordStore {
     }
 }
 
-fn hashed(path: &Path) -> String {
+pub(super) fn hashed(path: &Path) -> String {
     Digest::of(path.as_os_str().as_bytes()).to_string()[..32].to_owned()
 }

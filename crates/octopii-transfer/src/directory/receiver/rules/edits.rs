@@ -1,13 +1,14 @@
 //! Applies the policy for existing names to the entries of a directory that a sender continues or
 //! updates. The receiver's user can have edited them.
 
-use octopii_vfs::{EntryKind, Status};
+use octopii_vfs::EntryKind;
 
 use super::{Action, EntryPlace};
+use crate::directory::receiver::edited_files::await_later_time;
 use crate::directory::receiver::failure::EntryFailure;
 use crate::directory::receiver::manifest::ListedKind;
 use crate::released_text::KEPT;
-use crate::{Existing, FailureReason, display_path};
+use crate::{Existing, FailureReason};
 
 /// Returns the action that keeps an existing entry, if `action` would replace the entry against the
 /// policy.
@@ -23,6 +24,12 @@ pub(crate) fn protect(
     let existing = stored_files.map_or(existing, |stored| stored.policy);
     if existing == Existing::Replace || place.listed.is_root() {
         return Ok(None);
+    }
+    if existing == Existing::KeepBoth
+        && place.root.history.is_some()
+        && let ListedKind::File { modified, .. } = place.listed.content
+    {
+        await_later_time(modified);
     }
     if matches!(action, Action::Skip | Action::Look | Action::Keep { .. }) {
         return Ok(None);
@@ -45,15 +52,7 @@ pub(crate) fn protect(
             "the receiver has it with another type, size or time, and overwrites nothing: remove \
              it there, compare the content with `--checksum`, or use `--existing replace`",
         )),
-        Existing::KeepBoth if is_newer(place, &found) => {
-            tracing::warn!(
-                target: "octopii::advice",
-                "{} is newer than its source, but `keep-both` overwrites it, because its directory \
-                 has the same source. `--existing skip` would keep it",
-                display_path(&place.root.base_path.join(&place.listed.path))
-            );
-            Ok(None)
-        }
+        // The publisher keeps an edit when the new version has arrived.
         Existing::KeepBoth | Existing::Replace => Ok(None),
     }
 }
@@ -69,23 +68,5 @@ pub(crate) fn record_unchanged(place: &EntryPlace<'_>, is_corrected: bool) {
     // Without a record, the entry counts as edited.
     if let Ok(found) = found {
         stored_files.insert(path, &found);
-    }
-}
-
-/// Returns whether `found` is a file that can have been written after its source.
-fn is_newer(place: &EntryPlace<'_>, found: &Status) -> bool {
-    let EntryPlace { root, listed, .. } = place;
-    if found.attributes.kind != EntryKind::File {
-        return false;
-    }
-    let own = found.attributes.modified;
-    match listed.content {
-        ListedKind::File { modified, .. } => {
-            own > modified && !root.probe.is_same_time(&listed.path, own, modified)
-        }
-        // An edit of a file that still has its other names is reported for the first one.
-        ListedKind::HardLink { .. } => found.links == 1,
-        // The manifest has no time to compare.
-        _ => true,
     }
 }

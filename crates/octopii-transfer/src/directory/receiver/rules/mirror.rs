@@ -18,7 +18,8 @@ use super::{Action, Decision, EntryPlace, LinkOrSpecial, ReceiveRules, RuleSetti
 use crate::FailureReason;
 use crate::directory::path::{check_entry_name, direct_target, stays_inside};
 use crate::directory::protocol::OpenMessage;
-use crate::directory::receiver::failure::{EntryFailure, failed};
+use crate::directory::receiver::edited_files::is_set_aside;
+use crate::directory::receiver::failure::{EntryFailure, LEADS_OUTSIDE, failed};
 use crate::directory::receiver::hard_link::HardLinkTargets;
 use crate::directory::receiver::manifest::{IncomingEntry, ListedKind};
 use crate::directory::receiver::metadata::{ListedMetadata, Metadata};
@@ -36,6 +37,8 @@ pub(crate) struct MirrorRules {
     pub(super) file_mode: fn(u32) -> u32,
     pub(super) conventions: RuleSettings,
     stored_files: Option<Arc<StoredFiles>>,
+    /// Whether the files stay that were set aside for their edits.
+    pub(crate) keeps_edits: bool,
 }
 
 /// The symbolic links that a sender can create.
@@ -102,7 +105,9 @@ impl ReceiveRules for MirrorRules {
     }
 
     fn protects(&self, _: &DirHandle, path: &Path, found: &Status, _is_inner: bool) -> bool {
-        self.stored_files.as_ref().is_some_and(|stored| stored.is_edited(path, &found.attributes))
+        let is_edited = |stored: &Arc<StoredFiles>| stored.is_edited(path, &found.attributes);
+        self.stored_files.as_ref().is_some_and(is_edited)
+            || (self.keeps_edits && path.file_name().is_some_and(is_set_aside))
     }
 
     fn remove(
@@ -133,6 +138,7 @@ impl MirrorRules {
             file_mode: |mode| mode,
             conventions: RuleSettings::default(),
             stored_files,
+            keeps_edits: false,
         }
     }
 
@@ -146,13 +152,17 @@ impl MirrorRules {
         let found_kind = found.map(|found| found.attributes.kind);
         let mut kept = None;
         if let Some(found) = &found {
-            place.root.warnings.advise_of_mode(path, &found.attributes, metadata.mode);
+            metadata.take_place_of(place.base(), found, place.root.precedence);
             if has_content(place, found, &metadata) {
                 kept = self.keep(place, found, &metadata);
             }
         }
         if kept.is_some() {
             self.snapshots.note_match();
+        }
+
+        if kept.is_none() && self.open.dry_run {
+            metadata.predict_replacement(path)?;
         }
 
         let mut search = self.snapshots.search(&self.link_targets);
@@ -268,14 +278,8 @@ impl MirrorRules {
 
         match self.links {
             AllowedLinks::Any => Ok(LinkOrSpecial::Link(target.to_owned())),
-            _ if !is_inside && !can_shorten => refuse(
-                "the symlink may point outside the copied directory, and the receiver runs \
-                 without the option `--privileged`",
-            ),
-            AllowedLinks::None => refuse(
-                "the receiver does not accept symbolic links unless it runs with the option \
-                     `--links`",
-            ),
+            AllowedLinks::None => refuse("the receiver does not accept symbolic links"),
+            _ if !is_inside && !can_shorten => refuse(LEADS_OUTSIDE),
             AllowedLinks::Inside if is_inside => Ok(LinkOrSpecial::Link(target.to_owned())),
             AllowedLinks::Inside => {
                 let warning = "the receiver normalized symlink targets, such as a/../b to b";

@@ -23,7 +23,7 @@ use crate::{Digest, display_path};
 #[derive(Debug)]
 pub(crate) struct LinkDestSnapshots {
     /// Their real paths, the preferred one first.
-    dirs: Vec<PathBuf>,
+    pub(crate) dirs: Vec<PathBuf>,
     /// The directory `/`, if there are snapshots.
     top: Option<DirHandle>,
     pub(super) first: Option<DirHandle>,
@@ -191,7 +191,10 @@ impl SnapshotSearch<'_> {
             }
 
             let is_equal = has_content && (has_time || !self.snapshots.needs_same_time);
-            if is_equal && self.can_share(top, path, &found, wanted) {
+            if is_equal
+                && wanted.is_kept_by(&listed.path, &**top, path)
+                && self.can_share(top, path, &found, wanted)
+            {
                 self.snapshots.note_match();
                 return Some(Action::LinkUnchanged { original });
             }

@@ -10,7 +10,6 @@ use octopii_vfs::{EntryKind, OpenMode, Status};
 use crate::directory::receiver::metadata::StoredMetadata;
 use crate::directory::receiver::target_dir::TargetDir;
 use crate::receiver::write::archived::ArchivedMetadata;
-use crate::warnings::Owner;
 
 /// Returns whether a new entry would get the same metadata as `found`. That differs from the
 /// manifest if this user or this file system cannot set all of it, which only an attempt with a
@@ -46,15 +45,6 @@ pub(super) fn is_needed_copy(root: &TargetDir, path: &Path, first_path: &Path) -
     let linked = root.base.create_hard_link(&at, first_path);
     root.staging.discard(&at);
     linked.is_err()
-}
-
-/// Returns the user and the group of a new file beside `path`.
-pub(super) fn owner_of_new_file(root: &TargetDir, path: &Path) -> Option<Owner> {
-    let at = root.staging.beside(path);
-    drop(root.base.open(&at, OpenMode::CreateNew).ok()?);
-    let status = root.base.status(&at);
-    root.staging.discard(&at);
-    status.ok()?.owner
 }
 
 fn has_same_metadata(root: &TargetDir, a: &Path, b: &Path) -> bool {

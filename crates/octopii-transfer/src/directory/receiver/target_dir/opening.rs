@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use octopii_vfs::{DirHandle, EntryKind, LockGuard, create_dir_all_durable};
 
 use super::TargetDir;
-use crate::directory::path::{check_entry_name, is_own_name};
+use crate::directory::path::check_entry_name;
 use crate::directory::receiver::destination::TreeDestination;
 use crate::directory::receiver::hidden_files::kind::RootKind;
 use crate::directory::receiver::hidden_files::name_suffixes::NameSuffixIndex;
@@ -19,6 +19,7 @@ use crate::directory::receiver::hidden_files::probe::FileSystemProbe;
 use crate::directory::receiver::hidden_files::staging::StagingArea;
 use crate::directory::receiver::publisher::Publisher;
 use crate::directory::receiver::read_only_dir::ReadOnlyDir;
+use crate::protocol::name::is_own_name;
 use crate::receiver::policy::file_name::number_at;
 use crate::receiver::state::ReceiverState;
 use crate::shared::SharedServiceState;
@@ -239,7 +240,7 @@ impl TargetDirOpener<'_> {
         if self.is_recorded() {
             record.announce();
         }
-        match self.base.create_dir(path) {
+        match self.base.create_unfinished_dir(path) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Err(busy()),
             created => created.map_err(|e| self.failure("creating", path, e)),
         }
@@ -311,6 +312,8 @@ impl TargetDirOpener<'_> {
             staging,
             warnings: Arc::default(),
             publisher: Publisher::default(),
+            precedence: None,
+            history: None,
             syncs_each: Arc::default(),
             record,
             is_never_updated: claim.is_fresh,
@@ -442,7 +445,7 @@ fn not_mirrored(name: &Path, why: &str) -> TransferError {
     TransferError::unacceptable(FailureCode::Exists, message)
 }
 
-fn is_empty(base: &DirHandle, dir: &Path) -> bool {
+pub(crate) fn is_empty(base: &DirHandle, dir: &Path) -> bool {
     base.list(dir).is_ok_and(|mut names| names.next().is_none())
 }
 

@@ -5,11 +5,7 @@
 //! | version | open message | greeting |
 //! |---|---|---|
 //! | 0.1.0 | refuses it, and accepts a second one without the newer flags | gets none |
-//! | 0.1.1 | accepts it | ignores it |
-//! | later | accepts it | answers with a welcome |
-//!
-//! The sender does not wait for the welcome, which would cost each transfer a round trip. Until the
-//! welcome arrives, the receiver counts as version 0.1.1.
+//! | later | accepts it | answers with a welcome, whose flags say more |
 
 use crate::directory::protocol::{OpenMessage, ReadyMessage, WelcomeMessage};
 
@@ -38,8 +34,7 @@ impl TreeCapabilities {
         self.welcome = Some(welcome);
     }
 
-    /// Returns whether the receiver has accepted extended pages. The sender offers them only if the
-    /// plan needs them.
+    /// Returns whether the receiver has accepted extended pages.
     pub(super) fn has_extended_pages(self) -> bool {
         self.has_extended_pages
     }
@@ -61,7 +56,7 @@ impl TreeCapabilities {
 
     /// Returns whether the receiver accepts any new version of a listed file.
     pub(super) fn accepts_new_versions(self) -> bool {
-        self.has_welcomed()
+        self.welcome.is_some()
     }
 
     /// Returns whether a chunk of packs can omit the digests of its files.
@@ -69,9 +64,9 @@ impl TreeCapabilities {
         self.welcome.is_some_and(|welcome| welcome.accepts_omitted_digests)
     }
 
-    /// Returns whether the receiver has answered the greeting.
-    pub(super) fn has_welcomed(self) -> bool {
-        self.welcome.is_some()
+    /// Returns the answer to the greeting, once it has arrived.
+    pub(super) fn welcome(self) -> Option<WelcomeMessage> {
+        self.welcome
     }
 
     /// Returns the mark of the destination, if the receiver has stated it.

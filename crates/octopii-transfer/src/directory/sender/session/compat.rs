@@ -1,21 +1,12 @@
-//! Fallbacks for receivers of directories before version 0.1.2.
+//! Fallbacks for receivers of directories of version 0.1.0.
 
 use std::path::PathBuf;
-use std::time::Duration;
-
-use tokio::time::timeout;
 
 use crate::directory::messages::TreeMessage;
 use crate::directory::protocol::{self, OpenMessage, Tag};
 use crate::directory::sender::TreeSender;
 use crate::directory::sender::walk::SourceWalk;
 use crate::{EntryError, FailureCode, FailureReason, Refusal, TransferError};
-
-/// Maximum wait for the answer to the greeting, where it saves a search.
-const VERSION_WAIT: Duration = Duration::from_millis(500);
-
-/// The same, where the transfer fails without the answer.
-const OVERLAP_WAIT: Duration = Duration::from_secs(3);
 
 impl TreeSender {
     /// Returns a second open message if `answer` is that of version 0.1.0, which refuses the flags
@@ -68,24 +59,5 @@ impl TreeSender {
                 EntryError::new(FailureReason::Limit, why),
             )]);
         }
-    }
-
-    /// Returns whether the receiver compares the marks of the source with its destination, and
-    /// states the mark of the destination. Can wait for the welcome.
-    pub(super) async fn receiver_checks_overlap(&self) -> bool {
-        self.await_welcome(OVERLAP_WAIT).await
-    }
-
-    /// Returns whether the manifest can have optional directories. Can wait for the welcome.
-    pub(super) async fn receiver_knows_optional_dirs(&self) -> bool {
-        self.await_welcome(VERSION_WAIT).await
-    }
-
-    /// Returns whether the receiver has answered the greeting. Versions before 0.1.2 say nothing,
-    /// so the wait is limited.
-    async fn await_welcome(&self, wait: Duration) -> bool {
-        let changed = self.changed.notified();
-        let has_welcomed = || self.capabilities().has_welcomed();
-        has_welcomed() || (timeout(wait, changed).await.is_ok() && has_welcomed())
     }
 }

@@ -236,9 +236,7 @@ impl TreeSenderState {
                 (EntryVerdict::Refused(mut why), kind) => {
                     if let PendingKind::LeftOut(own) = kind {
                         why = own.clone().unwrap_or(why);
-                        use FailureReason::{Link, UnsupportedType, Vanished};
-                        self.outcome_log.omitted +=
-                            u64::from(matches!(why.reason, Link | UnsupportedType | Vanished));
+                        self.outcome_log.omitted += u64::from(why.reason.is_omission());
                     }
                     settled.extend(self.settle(entry, EntryOutcome::Failed(why)));
                 }

@@ -3,9 +3,10 @@
 use std::io;
 use std::path::Path;
 
+use octopii_vfs::internal::mode_within_acl;
 use octopii_vfs::{EntryKind, Status};
 
-use super::{SourceWalk, WalkError, failed, permissions};
+use super::{SourceWalk, WalkError, failed};
 use crate::directory::hash::hash_file_cached;
 use crate::directory::path::MAX_DIRECTORY_PATH;
 use crate::directory::protocol::ManifestEntry;
@@ -29,19 +30,15 @@ impl SourceWalk {
         match attributes.kind {
             EntryKind::File => {
                 let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
+                let mode = self.mode_of_copy(path, status).map_err(|e| failed(&name, e))?;
                 let cache = &self.plan.hash_cache;
-                let digest =
-                    match self.checksum || changed.is_some_and(|dirs| dirs.is_replaced(path)) {
-                        true => Some(
-                            hash_file_cached(cache, &self.root, path, attributes.len, advance)
-                                .map_err(|e| failed(&name, e))?,
-                        ),
-                        false => None,
-                    };
+                let hash = || hash_file_cached(cache, &self.root, path, attributes.len, advance);
+                let digest = self.needs_digest(path, status).then(hash).transpose();
+                let digest = digest.map_err(|e| failed(&name, e))?;
                 Ok(ManifestEntry::File {
                     name,
                     size: attributes.len,
-                    mode: permissions(attributes.mode),
+                    mode: mode & 0o777,
                     modified: attributes.modified,
                     digest,
                     inode,
@@ -66,11 +63,33 @@ impl SourceWalk {
                 {
                     return Ok(ManifestEntry::Begin { name, inode });
                 }
-                Ok(ManifestEntry::Directory { name, is_optional: self.is_optional(path) })
+                let level = if self.states_modes { self.levels.last() } else { None };
+                let mode = level.map(|level| level.mode);
+                Ok(ManifestEntry::Directory { name, is_optional: self.is_optional(path), mode })
             }
             EntryKind::Link => self.link(path, name, status),
             EntryKind::Special => self.special(path, name, status),
         }
+    }
+
+    /// Returns whether size and time cannot show that the receiver has the file.
+    fn needs_digest(&self, path: &Path, file: &Status) -> bool {
+        let moves = self.levels.last().map(|level| level.moves).unwrap_or_default();
+        self.checksum
+            || self.plan.changed.as_ref().is_some_and(|dirs| dirs.is_replaced(path))
+            || self.hidden_changes.as_ref().is_some_and(|changes| changes.may_affect(file, moves))
+    }
+
+    /// Returns the permission bits and the sticky bit with which a copy grants nobody more than the
+    /// entry. Only an archive has ACLs and set-id bits.
+    pub(super) fn mode_of_copy(&self, path: &Path, status: &Status) -> io::Result<u16> {
+        let mut mode = status.attributes.mode & 0o1777;
+        if !self.plan.archive
+            && let Some(acl) = self.root.acl(path)?
+        {
+            mode = mode_within_acl(mode, &acl);
+        }
+        Ok(mode as u16)
     }
 
     /// Returns the metadata of an entry, if this is an archive transfer.

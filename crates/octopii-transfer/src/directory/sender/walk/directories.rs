@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use octopii_vfs::Status;
 
-use super::{ListedEntry, SourceWalk, WalkLevel, permissions};
+use super::hidden_changes::DirMoves;
+use super::{ListedEntry, SourceWalk, WalkLevel};
 use crate::directory::overlap::UNKNOWN;
 use crate::directory::protocol::ManifestEntry;
 use crate::{EntryError, FailureReason, SourceError, TransferError};
@@ -19,6 +20,8 @@ impl SourceWalk {
     /// Lists a directory, and makes it the current one.
     pub(super) fn enter(&mut self, path: &Path, status: &Status) -> io::Result<()> {
         let inode = self.inode(path, status)?;
+        let mode = self.mode_of_copy(path, status)?;
+        let moves = DirMoves::of(status, self.levels.last().map(|parent| parent.moves));
         let mut names = self.root.list(path)?;
         // On btrfs, a listing misses a file that a rename replaces meanwhile.
         let mut modified = status.attributes.modified;
@@ -33,6 +36,8 @@ impl SourceWalk {
             names,
             later: BTreeSet::new(),
             attributes: status.attributes,
+            mode,
+            moves,
             inode,
             is_incomplete: false,
         });
@@ -43,7 +48,8 @@ impl SourceWalk {
     /// Returns the end of the current directory.
     pub(super) fn leave(&mut self) -> Result<Option<ListedEntry>, TransferError> {
         self.check_current();
-        let Some(WalkLevel { attributes, inode, is_incomplete, .. }) = self.levels.pop() else {
+        let Some(WalkLevel { attributes, mode, inode, is_incomplete, .. }) = self.levels.pop()
+        else {
             return Ok(None);
         };
         if self.levels.is_empty() {
@@ -55,8 +61,10 @@ impl SourceWalk {
             let why = "was removed or replaced while it was read, so nothing in it is removed at the receiver";
             self.unlisted.push((self.path.clone(), EntryError::new(FailureReason::Changed, why)));
         }
-        let mode = permissions(attributes.mode);
         let modified = attributes.modified;
+        // Without the sticky bit, whoever can write could also replace the entries of others.
+        let loses_sticky_bit = mode & 0o1000 != 0 && !self.states_modes && inode.is_none();
+        let mode = mode & if loses_sticky_bit { 0o755 } else { 0o777 };
         let entry = ManifestEntry::End { mode, modified, is_incomplete, inode };
         let end = ListedEntry { entry, path: self.path.clone(), left_out: None, mark: UNKNOWN };
         self.path.pop();

@@ -8,12 +8,13 @@ use std::path::Path;
 use octopii_vfs::EntryKind;
 
 use super::{SourceWalk, WalkError, failed};
-use crate::directory::overlap::{NestedDestination, UNKNOWN, mark};
-use crate::directory::path::{check_entry_name, is_own_name, is_users_reserved_name};
+use crate::directory::overlap::{UNKNOWN, mark};
+use crate::directory::path::check_entry_name;
 use crate::directory::protocol::ManifestEntry;
 use crate::directory::sender::followed_links::BrokenLink;
 use crate::directory::sender::view_error::ViewError;
-use crate::released_text::{OWN_COPY, RESERVED};
+use crate::protocol::name::is_own_name;
+use crate::released_text::OWN_COPY;
 use crate::{EntryError, FailureReason};
 
 impl SourceWalk {
@@ -27,8 +28,7 @@ impl SourceWalk {
         advance: &dyn Fn() -> bool,
     ) -> Result<ManifestEntry, WalkError> {
         let name = name.into_vec();
-        let is_users = is_users_reserved_name(&name);
-        if is_own_name(&name) && !is_users {
+        if is_own_name(&name) {
             return Err(WalkError::Excluded);
         }
         let status = self.root.status(path);
@@ -43,27 +43,16 @@ impl SourceWalk {
         if is_excluded {
             return Err(WalkError::Excluded);
         }
-        if is_users {
-            self.warnings.add_by_name(path, RESERVED);
-            return Err(WalkError::Excluded);
-        }
         let is_directory =
             status.as_ref().is_ok_and(|found| found.attributes.kind == EntryKind::Directory);
         if self.plan.delete {
             self.check_link_target(path)?;
-        } else if is_directory && let Ok(found) = &status {
-            match &self.nested_destination {
-                NestedDestination::Named(copy) if *copy == name => {
-                    return Err(WalkError::Paused(name));
-                }
-                NestedDestination::Marked(copy)
-                    if *copy != UNKNOWN && *copy == mark(&found.attributes) =>
-                {
-                    self.warnings.add(path, OWN_COPY);
-                    return Err(WalkError::Excluded);
-                }
-                _ => {}
-            }
+        } else if is_directory
+            && self.destination != UNKNOWN
+            && status.as_ref().is_ok_and(|found| mark(&found.attributes) == self.destination)
+        {
+            self.warnings.add(path, OWN_COPY);
+            return Err(WalkError::Excluded);
         }
         if may_wait
             && is_directory

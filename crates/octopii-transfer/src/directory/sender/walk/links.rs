@@ -7,29 +7,17 @@ use std::path::Path;
 use octopii_vfs::{EntryKind, FileKind, Status};
 
 use super::{SourceWalk, WalkError, failed};
-use crate::directory::overlap::{NestedDestination, UNKNOWN, marks};
+use crate::directory::overlap::{UNKNOWN, marks};
 use crate::directory::path::{direct_target, stays_inside};
 use crate::directory::protocol::{MAX_TARGET, ManifestEntry, encode_special};
-use crate::directory::sender::followed_links::FollowedLinks;
 use crate::plan::RELEASE;
 use crate::plan::copy_links::CopyLinks;
 use crate::{EntryError, FailureReason};
 
-/// The options that would transfer an omitted link.
-#[derive(Clone, Copy)]
-struct SuggestedOptions {
-    as_link: Option<&'static str>,
-    as_content: &'static str,
-}
-
-impl SuggestedOptions {
-    const ALL_CONTENT: Self = Self { as_link: None, as_content: "`--copy-links`" };
-}
-
 impl SourceWalk {
     /// Fails if the entry at `path` is a followed link whose target lies in the destination.
     pub(super) fn check_link_target(&self, path: &Path) -> Result<(), WalkError> {
-        let NestedDestination::Marked(destination) = self.nested_destination else { return Ok(()) };
+        let destination = self.destination;
         // In a dry run, the mark can be that of a directory above a missing destination.
         if destination == UNKNOWN || self.plan.dry_run {
             return Ok(());
@@ -53,88 +41,51 @@ impl SourceWalk {
         name: Vec<u8>,
         status: &Status,
     ) -> Result<ManifestEntry, WalkError> {
+        let refuse =
+            |name, reason, why| Err(WalkError::LeftOut(name, EntryError::new(reason, why)));
+        if !self.plan.links && !self.plan.archive {
+            return refuse(name, FailureReason::UnsupportedType, "a symbolic link");
+        }
         let target = self.root.read_link(path).map_err(|e| failed(&name, e))?.into_vec();
-        let omit = |name, what: &str, suggested| {
-            let why = format!("{what}: {}", self.advice(path, suggested));
-            Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Link, why)))
-        };
         if target.len() > MAX_TARGET {
-            return omit(
+            return refuse(
                 name,
-                "a symbolic link whose target is too long",
-                SuggestedOptions::ALL_CONTENT,
+                FailureReason::Link,
+                "its target is too long: `-L` copies the content",
             );
         }
 
         let is_inside = stays_inside(&target, self.levels.len() - 1);
         let is_direct = !is_inside && self.is_direct(&target);
-        let takes_any = self.plan.archive || self.plan.purpose == RELEASE;
+        let takes_any =
+            self.plan.archive || self.plan.explicit_links || self.plan.purpose == RELEASE;
         if !is_inside && !is_direct && !takes_any {
-            let suggested = SuggestedOptions {
-                as_link: Some("`--archive`"),
-                as_content: "`--copy-unsafe-links`",
-            };
-            return omit(name, "a symbolic link that may point outside the directory", suggested);
-        }
-        if !self.plan.links && !self.plan.archive {
-            let option =
-                if self.plan.is_for_fetch() { "leaving out `--no-links`" } else { "`--links`" };
-            return omit(
-                name,
-                "a symbolic link",
-                SuggestedOptions { as_link: Some(option), ..SuggestedOptions::ALL_CONTENT },
-            );
+            return refuse(name, FailureReason::Link, self.choices());
         }
 
         // Receivers of version 0.1.0 refuse `a/../b`, `a//b` and `a/`.
         let is_plain = is_inside && !target.split(|byte| *byte == b'/').any(<[u8]>::is_empty);
         if !self.is_extended && !is_plain && !takes_any {
-            return omit(
-                name,
-                "a symbolic link that the receiver's older Octopii refuses",
-                SuggestedOptions::ALL_CONTENT,
-            );
+            let why = "the receiver's older Octopii refuses its target: `-L` copies the content";
+            return refuse(name, FailureReason::Link, why);
         }
         let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
         Ok(ManifestEntry::Link { name, target, is_direct: is_direct && self.is_extended, inode })
     }
 
-    /// Returns the `suggested` options that work for the link at `path`.
-    fn advice(&self, path: &Path, suggested: SuggestedOptions) -> String {
-        let SuggestedOptions { as_link, as_content } = suggested;
-        // The caller of a share must not learn whether a target outside it exists.
+    /// Returns the failure of a link that leaves the directory. It is the same for all links, so
+    /// that one line can stand for them.
+    fn choices(&self) -> &'static str {
         if self.plan.copy_links == CopyLinks::Forbidden {
-            return match as_link {
-                Some(option) => {
-                    format!(
-                        "a share never follows symlinks; {option} copies the link itself; to get \
-                         the content, use ssh and {as_content}"
-                    )
-                }
-                None => format!(
-                    "a share never follows symlinks; to get the content, use ssh and {as_content}"
-                ),
-            };
+            "is absolute or points outside: `-a` copies such links, `-L` their targets (only over \
+             ssh), and `--no-links` leaves all links out"
+        } else if self.plan.is_for_fetch() {
+            "is absolute or points outside: `-a` copies such links, `-L` their targets, and \
+             `--no-links` leaves all links out"
+        } else {
+            "is absolute or points outside: `-l` (not with --from) or `-a` copies such links, `-L` their targets, and \
+             `--no-links` leaves all links out"
         }
-        match (self.has_content(path), as_link) {
-            (true, Some(option)) => {
-                format!("{as_content} copies its target, and {option} copies the link itself")
-            }
-            (true, None) => format!("{as_content} copies its target"),
-            (false, Some(option)) => {
-                format!("its target cannot be copied, but {option} copies the link itself")
-            }
-            (false, None) => "its target cannot be copied".to_owned(),
-        }
-    }
-
-    /// Returns whether the link at `path` leads to a file, or to a directory that is not above it.
-    fn has_content(&self, path: &Path) -> bool {
-        let plain = self.vfs.open_dir(&self.at);
-        let view = plain
-            .and_then(|dir| FollowedLinks::for_transfer(&self.vfs, dir, &self.at, CopyLinks::All));
-        view.and_then(|view| view.attributes(path))
-            .is_ok_and(|found| found.kind != EntryKind::Special)
     }
 
     /// Returns whether a target such as `a/../b` stays inside, and has the same meaning without

@@ -10,10 +10,10 @@ use std::sync::atomic::Ordering;
 use octopii_vfs::{EntryKind, STAGING_PREFIX, staging_name};
 
 use super::{LOG, StagingArea};
-use crate::directory::path::is_own_name;
 use crate::directory::receiver::hidden_files::leftovers::{
     remove_complete_files, remove_files, search, with_write_access,
 };
+use crate::protocol::name::is_own_name;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::retention::if_present;
 use crate::warnings::is_refusal;

@@ -1,0 +1,82 @@
+//! What a sender says about its source before the manifest, and what a receiver remembers of it.
+
+use bytes::Bytes;
+use octopii_vfs::Timestamp;
+
+use super::{OriginHash, Tag, encode};
+use crate::plan::precedence::Precedence;
+use crate::protocol::framing::{BodyReader, Malformed, decode, fields, flags, put};
+
+/// Length of the body of a source message, in bytes.
+pub(super) const SOURCE_LEN: usize = 1 + 2 + SourceStamp::LEN;
+
+const FLAG_MODES: u8 = 1;
+const FLAG_LINKS: u8 = 2;
+const FLAG_PARTIAL: u8 = 4;
+
+/// The state of a source when a transfer has begun to read it. The receiver stores the stamp with
+/// its copy, and returns it to the next sender. The default is that of a copy without a known past.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct SourceStamp {
+    /// Identifies the directory itself, under any path.
+    pub(crate) directory: OriginHash,
+    /// Identifies the options that select its entries.
+    pub(crate) selection: OriginHash,
+    /// The time by the sender's clock.
+    pub(crate) began: Timestamp,
+}
+
+/// Precedes the manifest, if the welcome has announced that the receiver knows this message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SourceMessage {
+    /// Permission bits and sticky bit of the root.
+    pub(crate) mode: u16,
+    pub(crate) precedence: Precedence,
+    /// Whether the manifest skips the directories in which a watch has seen no change.
+    pub(crate) is_partial: bool,
+    pub(crate) stamp: SourceStamp,
+}
+
+impl SourceStamp {
+    pub(crate) const LEN: usize = 16 + 16 + 12;
+}
+
+fields! {
+    SourceStamp => |stamp, out| put(out, &[&stamp.directory, &stamp.selection, &stamp.began]);
+}
+
+pub(crate) fn source(message: &SourceMessage) -> Bytes {
+    let flags = flags(&[
+        (message.precedence.modes, FLAG_MODES),
+        (message.precedence.links, FLAG_LINKS),
+        (message.is_partial, FLAG_PARTIAL),
+    ]);
+    encode(Tag::Source, &[&flags, &message.mode, &message.stamp])
+}
+
+pub(crate) fn decode_source(body: &[u8]) -> Result<SourceMessage, Malformed> {
+    decode(body, |r| {
+        let known = FLAG_MODES | FLAG_LINKS | FLAG_PARTIAL;
+        let flags = r.flags(known, "the description of the source has an unknown option")?;
+        let has = |flag| flags & flag != 0;
+        Ok(SourceMessage {
+            precedence: Precedence { modes: has(FLAG_MODES), links: has(FLAG_LINKS) },
+            is_partial: has(FLAG_PARTIAL),
+            mode: r.directory_mode()?,
+            stamp: r.source_stamp()?,
+        })
+    })
+}
+
+impl BodyReader<'_> {
+    pub(crate) fn source_stamp(&mut self) -> Result<SourceStamp, Malformed> {
+        Ok(SourceStamp { directory: self.array()?, selection: self.array()?, began: self.time()? })
+    }
+
+    pub(super) fn directory_mode(&mut self) -> Result<u16, Malformed> {
+        match self.u16()? {
+            mode @ ..=0o1777 => Ok(mode),
+            _ => Err(Malformed("the mode of a directory has set-id bits")),
+        }
+    }
+}

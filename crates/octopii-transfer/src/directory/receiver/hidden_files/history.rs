@@ -1,0 +1,194 @@
+//! Remembers when a directory was last compared with its source.
+//!
+//! The sender learns from that which files can have changed without a new size or time, and the
+//! receiver which files its user has edited. A lost or outdated record only costs a comparison, so
+//! it is not synced. All methods block.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use octopii_vfs::{
+    OpenMode, Timestamp, Vfs, create_dir_all_durable, read_file, write_file_durable,
+};
+
+use super::owner_store::hashed;
+use crate::clock;
+use crate::directory::protocol::{OriginHash, SourceMessage, SourceStamp, directory_mark};
+use crate::protocol::framing::{Malformed, decode, put};
+
+/// Directory in the state directory, with a file for each received directory.
+const IN_STATE: &str = "compared";
+const VERSION: u8 = 1;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct CopyRecord {
+    /// Tells the directory from an earlier one with its path. The default without a creation time.
+    directory: OriginHash,
+    /// When the last transfer that has compared all files has ended, by the receiver's clock. The
+    /// default before that.
+    ended: Timestamp,
+    /// Whether another transfer has ended since.
+    has_later_files: bool,
+    /// No file is older than this state of the source.
+    copied: SourceStamp,
+}
+
+/// The record of one directory during a transfer.
+#[derive(Debug)]
+pub(crate) struct CopyHistory {
+    vfs: Arc<dyn Vfs>,
+    /// `None` without a state directory.
+    file: Option<PathBuf>,
+    record: CopyRecord,
+    is_empty: bool,
+    /// What the files of the older snapshots are a copy of.
+    of_snapshots: Option<SourceStamp>,
+    /// The description from the sender. Versions before 0.2.0 send none.
+    source: Option<SourceMessage>,
+}
+
+impl CopyRecord {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        put(
+            &mut out,
+            &[
+                &VERSION,
+                &u8::from(self.has_later_files),
+                &self.directory,
+                &self.ended,
+                &self.copied,
+            ],
+        );
+        out
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
+        decode(bytes, |r| {
+            if r.u8()? != VERSION {
+                return Err(Malformed("the record has an unknown version"));
+            }
+            let has_later_files = r.flags(1, "the record has an unknown flag")? != 0;
+            Ok(Self {
+                has_later_files,
+                directory: r.array()?,
+                ended: r.time()?,
+                copied: r.source_stamp()?,
+            })
+        })
+    }
+
+    /// Returns the record of the directory with the real path `dir`, or else one without a past.
+    fn find(vfs: &dyn Vfs, state_dir: Option<&Path>, dir: &Path) -> Self {
+        let mark = vfs.open_dir(dir).ok().and_then(|dir| directory_mark(&*dir, Path::new("")));
+        let directory = mark.unwrap_or_default();
+        let bytes = state_dir.and_then(|state| read_file(vfs, &file_for(state, dir), 1024).ok());
+        let found = bytes.and_then(|bytes| Self::decode(&bytes).ok());
+        found
+            .filter(|found| found.directory == directory)
+            .unwrap_or(Self { directory, ..Self::default() })
+    }
+}
+
+impl CopyHistory {
+    /// Reads the records of `dir` and of its older `snapshots`. All paths are real.
+    pub(crate) fn open(
+        vfs: &Arc<dyn Vfs>,
+        state_dir: Option<&Path>,
+        dir: &Path,
+        is_empty: bool,
+        snapshots: &[PathBuf],
+    ) -> Self {
+        let find = |dir: &Path| CopyRecord::find(&**vfs, state_dir, dir);
+        Self {
+            vfs: Arc::clone(vfs),
+            file: state_dir.map(|state| file_for(state, dir)),
+            record: find(dir),
+            is_empty,
+            of_snapshots: snapshots.iter().map(|dir| find(dir).copied).reduce(common_past),
+            source: None,
+        }
+    }
+
+    /// Returns what the existing files are a copy of. `None` if there are none.
+    pub(crate) fn copied(&self) -> Option<SourceStamp> {
+        let own = if self.is_empty { None } else { Some(self.record.copied) };
+        own.into_iter().chain(self.of_snapshots).reduce(common_past)
+    }
+
+    pub(crate) fn has_later_files(&self) -> bool {
+        self.record.has_later_files
+    }
+
+    /// Returns when the last transfer that has compared all files has ended.
+    pub(crate) fn ended(&self) -> Option<Timestamp> {
+        Some(self.record.ended).filter(|ended| *ended != Timestamp::default())
+    }
+
+    /// Records that files of this `source` will arrive.
+    pub(crate) fn begin(&mut self, source: SourceMessage) {
+        self.source = Some(source);
+        let copied = &mut self.record.copied;
+        if self.is_empty {
+            *copied = source.stamp;
+            self.store(false);
+        } else if ![source.stamp.directory, OriginHash::default()].contains(&copied.directory) {
+            // After a crash, the earlier source must not take these files for its own.
+            copied.directory = OriginHash::default();
+            self.store(true);
+        }
+    }
+
+    /// Records the end of a transfer. If the copy `has_gaps`, it can still have older files.
+    pub(crate) fn end(&mut self, has_gaps: bool) {
+        let is_partial = has_gaps || self.source.is_some_and(|source| source.is_partial);
+        self.record.has_later_files = is_partial;
+        if !is_partial {
+            self.record.ended = clock::now();
+        }
+        match self.source {
+            Some(_) if is_partial => {}
+            Some(source) => self.record.copied = source.stamp,
+            None => self.record.copied.directory = OriginHash::default(),
+        }
+        self.store(false);
+    }
+
+    fn store(&self, is_durable: bool) {
+        let Some(file) = &self.file else { return };
+        let bytes = self.record.encode();
+        let stored = if is_durable {
+            write_file_durable(&*self.vfs, file, &bytes)
+        } else {
+            self.overwrite(file, &bytes)
+        };
+        if let Err(e) = stored {
+            // The record of the owner is in the same directory, and has warned of it.
+            tracing::debug!(file = %file.display(), "cannot record a comparison: {e}");
+        }
+    }
+
+    /// All records have the same length.
+    fn overwrite(&self, file: &Path, bytes: &[u8]) -> io::Result<()> {
+        let opened = self.vfs.open(file, OpenMode::ReadWrite).or_else(|_| {
+            create_dir_all_durable(&*self.vfs, &file.with_file_name(""))?;
+            self.vfs.open(file, OpenMode::CreateNew)
+        });
+        opened?.write_all_at(bytes, 0)
+    }
+}
+
+fn file_for(state_dir: &Path, dir: &Path) -> PathBuf {
+    state_dir.join(IN_STATE).join(hashed(dir))
+}
+
+/// Returns a stamp that holds for the files of two copies.
+fn common_past(a: SourceStamp, b: SourceStamp) -> SourceStamp {
+    let common = |a, b| if a == b { a } else { OriginHash::default() };
+    SourceStamp {
+        directory: common(a.directory, b.directory),
+        selection: common(a.selection, b.selection),
+        began: a.began.min(b.began),
+    }
+}
