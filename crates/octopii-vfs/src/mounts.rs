@@ -84,8 +84,8 @@ impl MountHistory {
     }
 }
 
-/// Returns the mount points in and above `dir` that `/etc/fstab` lists, and on which nothing is mounted.
-/// Blocks.
+/// Returns the mount points in and above `dir` that `/etc/fstab` lists, and on which nothing is
+/// mounted. Blocks.
 pub fn unmounted_in_fstab(vfs: &dyn Vfs, dir: &Path) -> io::Result<Vec<PathBuf>> {
     let fstab = read_table(vfs, FSTAB)?;
     let mut points = Vec::from_iter(fstab.split(|byte| *byte == b'\n').filter_map(point_in_fstab));

@@ -56,9 +56,10 @@ pub(super) fn looks_remote(path: &Path) -> bool {
 
 /// Returns whether the first colon of a path stands as in `backup-08:55` or `app.log.08:55:01`.
 fn has_time_of_day(path: &Path) -> bool {
+    let has_seconds = |time: &str| matches!(time.as_bytes(), [_, _, b':', b'0'..=b'5', ..]);
     path.to_string_lossy().split_once(':').is_some_and(|(before, after)| {
         before.ends_with(char::is_numeric)
             && after.chars().take_while(char::is_ascii_digit).count() == 2
-            && (!before.contains('.') || after.chars().nth(2) == Some(':'))
+            && (!before.contains('.') || has_seconds(after))
     })
 }

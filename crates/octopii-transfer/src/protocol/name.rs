@@ -64,10 +64,10 @@ pub fn is_own_name(name: &[u8]) -> bool {
         (id, b".part" | b".journal") => id.len() == 32 && is_hex(id),
         (b"trees" | b"current" | b"reserve" | b"unchecked" | b"unsaved", b"") => true,
         (b"staging" | b"delayed" | b"inplace" | b"sync", [b'-', ids @ ..]) => {
-            // A small file in a shared root has the name of its staging directory, and more ids.
-            let ids = ids.strip_suffix(b".new").unwrap_or(ids);
-            let mut ids = ids.split(|byte| matches!(byte, b'-' | b'.'));
-            ids.all(|id| is_hex(id.strip_prefix(b"r").unwrap_or(id)))
+            let is_id = |id: &[u8]| is_hex(id.strip_prefix(b"r").unwrap_or(id));
+            let mut parts = ids.split(|byte| *byte == b'-');
+            // A small file in a shared root begins with the name of its staging directory.
+            if ids.ends_with(b".new") { parts.next().is_some_and(is_id) } else { parts.all(is_id) }
         }
         (b"get" | b"backup", [b'-', label @ ..]) => label.ends_with(b".new"),
         (id, end) => is_hex(id) && end.ends_with(b".new"),
@@ -120,7 +120,8 @@ mod tests {
     fn only_the_forms_of_own_files_are_reserved() {
         let partial = format!("{:032x}.part", 7);
         let is_own = |rest: &str| is_own_name(format!("{TEMPORARY_PREFIX}{rest}").as_bytes());
-        for own in [&partial, "1f-2.new", "staging-0", "staging-0-r1f.3-4.new", "trees", "get-site"]
+        for own in
+            [&partial, "1f-2.new", "staging-0", "staging-0-r1f.3-4.new", "trees", "get-site.new"]
         {
             assert!(is_own(own), "{own}");
         }

@@ -46,7 +46,8 @@ pub enum FetchError {
     /// The fetch did not finish within its time limit.
     #[error("the fetch did not finish within {0:?}: allow more time")]
     Timeout(Duration),
-    /// Entries of a directory have failed, and [`Fetched::tree`] lists them. All others are durable.
+    /// Entries of a directory have failed, and [`Fetched::tree`] lists them. All others are
+    /// durable.
     #[error("{}", .0.tree.as_ref().map(|tree| tree.describe_failures()).unwrap_or_default())]
     Incomplete(Box<Fetched>),
 }

@@ -76,7 +76,7 @@ fn find(pattern: &str, sources: &[PathBuf]) -> Option<SpellingMistake> {
             pattern.replace("\\{", "{").replace('{', "\\{"),
         );
     }
-    if pattern.contains(",*") && !pattern.contains('{') {
+    if pattern.contains(",*.") && !pattern.contains(['{', '[']) {
         return mistake(
             "a comma does not separate patterns: write one option or line for each",
             pattern.replace(",*", "[,]*"),

@@ -312,6 +312,9 @@ fn watch_of_root_follows_no_link_that_another_user_plants_later() {
 fn release_refuses_the_link_of_another_user_that_leaves_its_source() {
     let scene = Scene::new(&["web1"]);
     scene.put("shared/lib", "");
+    symlink("storage/logs", scene.path("site/logs")).unwrap();
+    succeeded(&scene.run(&["send", "--release", "site", "web1:app"]));
+
     symlink("../shared/lib", scene.path("site/lib")).unwrap();
     lchown(scene.path("site/lib"), Some(33), None).unwrap();
     failed(&scene.run(&["send", "--release", "site", "web1:app"]), 1, "leads out of the source");

@@ -457,7 +457,8 @@ impl PolicyGrant {
         if to.existing == Existing::KeepBoth && terms.stored_files.is_none() && !root.fresh {
             root.publisher = Publisher::SetsEditsAside(EditedFiles {
                 ended: history.ended(),
-                has_later_files: root.staging.was_interrupted || history.has_later_files(),
+                latest: history.latest(),
+                was_interrupted: root.staging.was_interrupted,
                 warnings: Arc::clone(&root.warnings),
             });
         }

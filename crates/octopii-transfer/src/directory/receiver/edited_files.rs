@@ -2,7 +2,8 @@
 //!
 //! A stored file has the modification time of its source, which lies before its own creation. A
 //! write moves that time behind the creation. Other edits move the ctime behind the end of the last
-//! transfer. So does a new mode, which only costs a needless copy. All these times are from the receiver's clock. All functions block.
+//! transfer. So does a new mode, which only costs a needless copy. All these times are from the
+//! receiver's clock. All functions block.
 
 use std::ffi::OsStr;
 use std::io;
@@ -29,8 +30,10 @@ const SAVING: Duration = Duration::from_millis(100);
 pub(crate) struct EditedFiles {
     /// When the last transfer that has compared all files has ended, if that is recorded.
     pub(super) ended: Option<Timestamp>,
+    /// When the last transfer of any files has ended.
+    pub(super) latest: Timestamp,
     /// Whether a transfer can have stored files since.
-    pub(super) has_later_files: bool,
+    pub(super) was_interrupted: bool,
     pub(super) warnings: Arc<Warnings>,
 }
 
@@ -97,7 +100,8 @@ impl EditedFiles {
         let FileTimes { modified, changed, .. } = file;
         let Some(created) = file.created else {
             return match self.ended {
-                Some(ended) if !self.has_later_files => changed > ended,
+                Some(ended) if changed <= ended => false,
+                Some(_) if changed > self.latest && !self.was_interrupted => true,
                 _ => source.is_none_or(|source| modified > source),
             };
         };
@@ -109,7 +113,10 @@ impl EditedFiles {
             return is_written
                 && (modified == changed || clock::distance(created, modified) < SAVING);
         }
-        is_written || !(self.has_later_files || file.has_other_names)
+        let may_be_stored = created > ended && (changed <= self.latest || self.was_interrupted);
+        // A snapshot of hard links moves the ctime, and keeps the content in any case.
+        let may_be_linked = file.has_other_names && created <= self.latest;
+        is_written || !(may_be_stored || may_be_linked)
     }
 }
 
@@ -135,7 +142,7 @@ mod tests {
     #[test]
     fn edits_differ_from_stored_files_in_their_times() {
         let at = |seconds| Timestamp { seconds, nanoseconds: 0 };
-        for (case, ended, has_later_files, created, modified, changed, is_edited) in [
+        for (case, ended, was_interrupted, created, modified, changed, is_edited) in [
             ("stored", Some(50), false, Some(40), 10, 41, false),
             ("stored without a record", None, false, Some(40), 10, 41, false),
             ("stored by an interrupted transfer", Some(50), true, Some(60), 10, 61, false),
@@ -144,6 +151,8 @@ mod tests {
             ("overwritten with an old time", Some(50), false, Some(40), 10, 70, true),
             ("written and given a mode without a record", None, false, Some(40), 60, 70, true),
             ("written and given a mode in a watch", Some(50), true, Some(55), 60, 70, true),
+            ("stored by a watch", Some(50), false, Some(52), 10, 53, false),
+            ("overwritten during a watch", Some(50), false, Some(40), 10, 53, true),
             ("written", Some(50), false, Some(40), 70, 70, true),
             ("written during a transfer", Some(50), false, Some(40), 45, 45, true),
             ("saved and renamed without a record", None, false, Some(60), 60, 61, true),
@@ -152,8 +161,13 @@ mod tests {
             ("written without creation times", Some(50), false, None, 70, 70, true),
             ("newer than its source", None, false, None, 70, 70, true),
         ] {
-            let edits =
-                EditedFiles { ended: ended.map(at), has_later_files, warnings: Arc::default() };
+            let latest = at(ended.unwrap_or(0) + 5);
+            let edits = EditedFiles {
+                ended: ended.map(at),
+                latest,
+                was_interrupted,
+                warnings: Arc::default(),
+            };
             let file = FileTimes {
                 created: created.map(at),
                 modified: at(modified),

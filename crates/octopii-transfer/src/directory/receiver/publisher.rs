@@ -35,8 +35,8 @@ impl Publisher {
         if let Self::ReplacesStored(stored_files) = self { Some(stored_files) } else { None }
     }
 
-    /// Frees `path` for the `new` entry, if it has an edited file that must stay. Returns whether it
-    /// has. Blocks.
+    /// Frees `path` for the `new` entry, if it has an edited file that must stay. Returns whether
+    /// it has. Blocks.
     pub(super) fn keep_edit(
         &self,
         base: &DirHandle,

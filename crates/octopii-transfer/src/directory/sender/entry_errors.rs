@@ -25,8 +25,8 @@ pub(crate) fn unreadable(error: &io::Error) -> EntryError {
 pub(crate) fn missing_disk() -> EntryError {
     EntryError::new(
         FailureReason::Unreadable,
-        "its disk is not mounted, so the copy keeps the disk's files: mount the disk, or delete \
-         them from the copy yourself",
+        "its disk is not mounted, so the copy keeps the disk's files: mount the disk, delete \
+         them from the copy yourself, or correct /etc/fstab",
     )
 }
 

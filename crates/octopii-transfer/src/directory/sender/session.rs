@@ -74,8 +74,8 @@ impl TreeSender {
         }
     }
 
-    /// Returns whether the greeting goes with the open message, which saves a round trip. To protect
-    /// other sources, it needs the name that the receiver chooses.
+    /// Returns whether the greeting goes with the open message, which saves a round trip. To
+    /// protect other sources, it needs the name that the receiver chooses.
     fn greets_at_once(&self) -> bool {
         self.plan.all_sources.len() <= 1
     }

@@ -44,7 +44,7 @@ pub(crate) enum ProtectionError {
     )]
     Lockout(Owner),
     #[error(
-        "belongs to user {0} in a directory for all users, so that user {LOSES_ACCESS} or get the \
+        "belongs to user {0} in a shared sticky directory, so that user {LOSES_ACCESS} or get the \
          new content: remove it first, or choose another name"
     )]
     Planted(u32),
@@ -114,8 +114,8 @@ impl Protection {
         self.check_access((user, if is_own_group(old_group) { old_group } else { group }), mode)
     }
 
-    /// Protects the `new` file in the same way. The caller then sets its `mode`. A file of an archive
-    /// brings its own ACL and extended attributes. `path` is for warnings.
+    /// Protects the `new` file in the same way. The caller then sets its `mode`. A file of an
+    /// archive brings its own ACL and extended attributes. `path` is for warnings.
     pub(crate) fn pass_on(
         &self,
         new: io::Result<Box<dyn VfsInode>>,
@@ -210,7 +210,7 @@ fn check_not_planted(base: &dyn VfsDir, path: &Path, file: &Status) -> Result<()
         return Ok(());
     };
     let dir = base.status(parent(path))?;
-    let is_public = dir.attributes.mode & STICKY != 0 && dir.attributes.mode & 0o002 != 0;
+    let is_public = dir.attributes.mode & STICKY != 0 && dir.attributes.mode & 0o022 != 0;
     if is_public && dir.owner.is_none_or(|(owner, _)| owner != user) {
         return Err(ProtectionError::Planted(user));
     }

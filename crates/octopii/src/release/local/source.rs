@@ -201,7 +201,10 @@ impl ReleaseSource {
             let resolved = vfs.canonicalize(&self.real.join(entry.path()));
             resolved.is_err_and(|e| e.kind() != io::ErrorKind::PermissionDenied)
         };
-        if !climbs_out(self, entry.path(), target).map_err(failed(&path))? || dangles() {
+        if target.is_absolute()
+            || dangles()
+            || !climbs_out(self, entry.path(), target).map_err(failed(&path))?
+        {
             return Ok(());
         }
         Err(invalid(format!(

@@ -28,8 +28,8 @@ pub(crate) struct CopyRecord {
     /// When the last transfer that has compared all files has ended, by the receiver's clock. The
     /// default before that.
     ended: Timestamp,
-    /// Whether another transfer has ended since.
-    has_later_files: bool,
+    /// When the last transfer of any files has ended.
+    latest: Timestamp,
     /// No file is older than this state of the source.
     copied: SourceStamp,
 }
@@ -51,16 +51,7 @@ pub(crate) struct CopyHistory {
 impl CopyRecord {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        put(
-            &mut out,
-            &[
-                &VERSION,
-                &u8::from(self.has_later_files),
-                &self.directory,
-                &self.ended,
-                &self.copied,
-            ],
-        );
+        put(&mut out, &[&VERSION, &self.directory, &self.ended, &self.latest, &self.copied]);
         out
     }
 
@@ -69,11 +60,10 @@ impl CopyRecord {
             if r.u8()? != VERSION {
                 return Err(Malformed("the record has an unknown version"));
             }
-            let has_later_files = r.flags(1, "the record has an unknown flag")? != 0;
             Ok(Self {
-                has_later_files,
                 directory: r.array()?,
                 ended: r.time()?,
+                latest: r.time()?,
                 copied: r.source_stamp()?,
             })
         })
@@ -117,8 +107,14 @@ impl CopyHistory {
         own.into_iter().chain(self.of_snapshots).reduce(common_past)
     }
 
-    pub(crate) fn has_later_files(&self) -> bool {
-        self.record.has_later_files
+    /// Returns when the last transfer has ended.
+    pub(crate) fn latest(&self) -> Timestamp {
+        self.record.latest
+    }
+
+    /// Returns whether this transfer skips directories, as those of a watch do.
+    pub(crate) fn is_partial(&self) -> bool {
+        self.source.is_some_and(|source| source.is_partial)
     }
 
     /// Returns when the last transfer that has compared all files has ended.
@@ -142,10 +138,13 @@ impl CopyHistory {
 
     /// Records the end of a transfer. If the copy `has_gaps`, it can still have older files.
     pub(crate) fn end(&mut self, has_gaps: bool) {
-        let is_partial = has_gaps || self.source.is_some_and(|source| source.is_partial);
-        self.record.has_later_files = is_partial;
-        if !is_partial {
-            self.record.ended = clock::now();
+        let is_partial = has_gaps || self.is_partial();
+        let selection = self.record.copied.selection;
+        let has_other_patterns = self.ended().is_some()
+            && self.source.is_some_and(|source| source.stamp.selection != selection);
+        self.record.latest = clock::now();
+        if !is_partial && !has_other_patterns {
+            self.record.ended = self.record.latest;
         }
         match self.source {
             Some(_) if is_partial => {}

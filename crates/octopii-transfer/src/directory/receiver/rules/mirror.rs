@@ -200,7 +200,9 @@ impl MirrorRules {
             if found.attributes.mode == wanted.mode && has_time(place, found, wanted) {
                 return Some(KeptEntry::default());
             }
-            if has_other_names {
+            // Among the transfers of a watch, a correction would later look like an edit.
+            let is_watch = place.root.history.as_ref().is_some_and(|history| history.is_partial());
+            if has_other_names || (self.keeps_edits && is_watch) {
                 return None;
             }
             return Some(KeptEntry { correction: Some(wanted.clone()), before: None });
