@@ -57,10 +57,7 @@ pub(crate) struct GetArgs {
     ///   web1:logs/app.log   a path on an ssh host
     ///   'web1:logs/*.log'   all matching paths on that host
     ///   web1:4700:logs/a    a path on a peer, such as a running `octopii share`
-    /// The copy goes inside DEST if DEST is an existing directory or ends with a slash, or if there
-    /// are several sources. Otherwise DEST is the path of the copy itself, and the same command
-    /// updates that copy later. To update any directory `www` itself over ssh, add a slash to the
-    /// source: `get web1:site/ www`. To write to standard output, use `-` as DEST
+    /// The copy goes inside DEST if DEST is an existing directory or ends with a slash, or if there are several sources. Otherwise DEST is the path of the copy itself, and the same command updates that copy later. To update any directory `www` itself over ssh, add a slash to the source: `get web1:site/ www`. To write to standard output, use `-` as DEST
     #[arg(required = true, value_name = "PEER:PATH... [DEST]", verbatim_doc_comment)]
     pub(crate) from: Vec<OsString>,
     /// Fetch the file with this SHA-256 checksum from the first listed peer that has the file

@@ -36,13 +36,7 @@ pub(crate) struct SendArgs {
     ///   web1:dir    a directory on an ssh host
     ///   TICKET      a ticket printed by `octopii recv`, or "-" to read one from standard input
     ///   web1:4700   a peer, such as a running `octopii node` or `octopii recv`
-    /// You can name several hosts or peers. Without a destination, the command prints a ticket: a
-    /// temporary secret that you pass to `octopii recv` on the other machine. If you send a single
-    /// file over ssh, the destination can also be a file, as in `send a.txt web1:docs/a.txt`. It is
-    /// treated as a file if it is an existing file (which is replaced), or if it is new and has the
-    /// source's name, the source's extension, or that name plus a suffix such as `.bak`. A trailing
-    /// slash always means a directory. If a local file name looks like an address, put `./` before
-    /// it, as in `./photo:1`
+    /// You can name several hosts or peers. Without a destination, the command prints a ticket: a temporary secret that you pass to `octopii recv` on the other machine. If you send a single file over ssh, the destination can also be a file, as in `send a.txt web1:docs/a.txt`. It is treated as a file if it is an existing file (which is replaced), or if it is new and has the source's name, the source's extension, or that name plus a suffix such as `.bak`. A trailing slash always means a directory. If a local file name looks like an address, put `./` before it, as in `./photo:1`
     #[arg(required = true, value_name = "PATH... [DESTINATION]", verbatim_doc_comment)]
     pub(crate) paths_and_peers: Vec<OsString>,
     /// Copy from this ssh host instead of from this machine. The paths refer to files on that host,

@@ -166,6 +166,7 @@ async fn removal_ends_with_the_entry_that_it_has_begun() {
     let (a, b) = (Node::new(1), Node::with(2, disk.shared(), quick()));
     b.open_trees(|inbox| inbox.existing(Existing::Replace).delete(true));
     (0..20).for_each(|n| std::fs::create_dir_all(b.inbox().join(format!("tree/{n}"))).unwrap());
+    std::fs::create_dir(a.tree().join("0")).unwrap();
     let options = TreeOptions { delete: true, ..TreeOptions::new("tree") };
     abort_during(&disk, Op::TreeRemove, &b, a.transfer.send_tree(b.addr(), a.tree(), options))
         .await

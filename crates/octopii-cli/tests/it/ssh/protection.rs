@@ -185,10 +185,18 @@ mod acls {
     #[ignore = "needs a disk: just system-tests"]
     fn copy_without_the_acl_grants_nobody_more() {
         for route in Route::all() {
+            // The receiver remembers that this source has no ACLs.
+            for name in ["opened", "denied"] {
+                put(&route.scene, route.source(name), "text", 0o644);
+            }
+            succeeded(&route.run(&[]));
             for (name, entries) in [("opened", [6, 0, 6, 0]), ("denied", [0, 4, 4, 4])] {
-                route.scene.put(route.source(name), "text");
                 set(route.source(name), ACCESS, &acl(entries));
             }
+            for _ in 0..2 {
+                succeeded(&route.run(&[]));
+            }
+            fs::remove_file(route.copy("opened")).unwrap();
             succeeded(&route.run(&[]));
             assert_eq!(["opened", "denied"].map(|name| mode(route.copy(name))), [0o600; 2]);
         }

@@ -24,9 +24,12 @@ pub(crate) struct SourceStamp {
     pub(crate) selection: OriginHash,
     /// The time by the sender's clock.
     pub(crate) began: Timestamp,
+    /// Whether the whole source was read, and no file had an ACL that narrows the mode of its copy.
+    pub(crate) lacks_acls: bool,
 }
 
-/// Precedes the manifest, if the welcome has announced that the receiver knows this message.
+/// Precedes the manifest, if the welcome has announced that the receiver knows this message. It
+/// follows the manifest too, if the stamp then [lacks ACLs](SourceStamp::lacks_acls).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SourceMessage {
     /// Permission bits and sticky bit of the root.
@@ -38,11 +41,11 @@ pub(crate) struct SourceMessage {
 }
 
 impl SourceStamp {
-    pub(crate) const LEN: usize = 16 + 16 + 12;
+    pub(crate) const LEN: usize = 16 + 16 + 12 + 1;
 }
 
 fields! {
-    SourceStamp => |stamp, out| put(out, &[&stamp.directory, &stamp.selection, &stamp.began]);
+    SourceStamp => |stamp, out| put(out, &[&stamp.directory, &stamp.selection, &stamp.began, &u8::from(stamp.lacks_acls)]);
 }
 
 pub(crate) fn source(message: &SourceMessage) -> Bytes {
@@ -70,7 +73,12 @@ pub(crate) fn decode_source(body: &[u8]) -> Result<SourceMessage, Malformed> {
 
 impl BodyReader<'_> {
     pub(crate) fn source_stamp(&mut self) -> Result<SourceStamp, Malformed> {
-        Ok(SourceStamp { directory: self.array()?, selection: self.array()?, began: self.time()? })
+        Ok(SourceStamp {
+            directory: self.array()?,
+            selection: self.array()?,
+            began: self.time()?,
+            lacks_acls: self.flags(1, "a stamp has an unknown flag")? != 0,
+        })
     }
 
     pub(super) fn directory_mode(&mut self) -> Result<u16, Malformed> {

@@ -306,6 +306,13 @@ impl TreeReceiver<'_> {
                 let source = protocol::decode_source(&body)?;
                 self.with_disk(move |disk| disk.checker.begin_source(&mut disk.root, source)).await
             }
+            Tag::Source if self.ended.is_none() => {
+                let stamp = protocol::decode_source(&body)?.stamp;
+                if let Some(history) = &mut self.disk.lock().root.history {
+                    history.amend(stamp);
+                }
+                Ok(())
+            }
             _ if tag == protocol::page_tag(self.request.format()) && self.ended.is_none() => {
                 self.page(&body).await
             }

@@ -351,6 +351,9 @@ impl TreeSender {
                     )
                 };
                 self.changed.notify_waiters();
+                if let Some(description) = walk.final_description() {
+                    enqueue(&out, protocol::source(&description)).await?;
+                }
                 return enqueue(&out, protocol::end(entries, manifest, is_complete)).await;
             }
             manifest.update(&body);

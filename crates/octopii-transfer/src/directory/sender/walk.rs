@@ -65,8 +65,10 @@ pub(crate) struct SourceWalk {
     pub(crate) checksum: bool,
     /// The state of the source before the first listing.
     stamp: SourceStamp,
-    /// Whether a directory states its mode at its start.
-    states_modes: bool,
+    /// Present if the receiver has got it. A directory then states its mode at its start.
+    description: Option<SourceMessage>,
+    /// Whether an ACL has narrowed the mode of a file.
+    has_seen_acl: bool,
     /// `None` if the receiver compares no file by its size and time.
     hidden_changes: Option<HiddenChanges>,
     max_depth: usize,
@@ -113,7 +115,8 @@ impl SourceWalk {
     ) -> io::Result<Self> {
         let mut walk = Self {
             stamp: SourceStamp::now(&*root, &at, &plan),
-            states_modes: false,
+            description: None,
+            has_seen_acl: false,
             hidden_changes: None,
             vfs,
             at,
@@ -152,14 +155,20 @@ impl SourceWalk {
     /// Prepares the walk for a receiver that wants a description of the source, and returns that
     /// description. `copied` is from its welcome. Call it before the first entry.
     pub(crate) fn describe_source(&mut self, copied: Option<SourceStamp>) -> SourceMessage {
-        self.states_modes = true;
         self.hidden_changes = copied.map(|copied| HiddenChanges { now: self.stamp, copied });
-        SourceMessage {
+        *self.description.insert(SourceMessage {
             mode: self.levels[0].mode,
             precedence: self.plan.precedence(),
             is_partial: self.plan.changed.as_ref().is_some_and(|dirs| !dirs.is_all()),
             stamp: self.stamp,
-        }
+        })
+    }
+
+    /// Returns the description again after the last entry, if the next walk can learn more from it.
+    pub(crate) fn final_description(&self) -> Option<SourceMessage> {
+        let lacks_acls = !self.has_seen_acl && !self.plan.archive;
+        let stamp = SourceStamp { lacks_acls, ..self.stamp };
+        lacks_acls.then_some(SourceMessage { stamp, ..self.description? })
     }
 
     /// Prepares the walk for a receiver of version 0.1.6, which does not record its comparisons.

@@ -85,6 +85,10 @@ async fn large_file_changed_after_walk_is_reported() {
     let receiving = async {
         let mut hand = RawTree::accept(&mut acceptor).await;
         hand.read().await;
+        // After this refusal, the sender does not expect that the receiver takes a new version.
+        hand.write(&message(3, &[7, 0, 0, 0])).await;
+        let mut hand = RawTree::accept(&mut acceptor).await;
+        hand.read().await;
         hand.write(&message(READY, b"\0\x04tree")).await;
         hand.read().await;
         let file = fs::File::options().write(true).open(a.tree().join("f")).unwrap();

@@ -136,6 +136,13 @@ impl CopyHistory {
         }
     }
 
+    /// Notes what the sender has learned from reading its source.
+    pub(crate) fn amend(&mut self, stamp: SourceStamp) {
+        if let Some(source) = &mut self.source {
+            source.stamp.lacks_acls = stamp.lacks_acls;
+        }
+    }
+
     /// Records the end of a transfer. If the copy `has_gaps`, it can still have older files.
     pub(crate) fn end(&mut self, has_gaps: bool) {
         let is_partial = has_gaps || self.is_partial();
@@ -189,5 +196,6 @@ fn common_past(a: SourceStamp, b: SourceStamp) -> SourceStamp {
         directory: common(a.directory, b.directory),
         selection: common(a.selection, b.selection),
         began: a.began.min(b.began),
+        lacks_acls: a.lacks_acls && b.lacks_acls,
     }
 }

@@ -30,7 +30,7 @@ impl SourceWalk {
         match attributes.kind {
             EntryKind::File => {
                 let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
-                let mode = self.mode_of_copy(path, status).map_err(|e| failed(&name, e))?;
+                let mode = self.mode_of_file(path, status).map_err(|e| failed(&name, e))?;
                 let cache = &self.plan.hash_cache;
                 let hash = || hash_file_cached(cache, &self.root, path, attributes.len, advance);
                 let digest = self.needs_digest(path, status).then(hash).transpose();
@@ -63,7 +63,7 @@ impl SourceWalk {
                 {
                     return Ok(ManifestEntry::Begin { name, inode });
                 }
-                let level = if self.states_modes { self.levels.last() } else { None };
+                let level = if self.description.is_some() { self.levels.last() } else { None };
                 let mode = level.map(|level| level.mode);
                 Ok(ManifestEntry::Directory { name, is_optional: self.is_optional(path), mode })
             }
@@ -78,6 +78,22 @@ impl SourceWalk {
         self.checksum
             || self.plan.changed.as_ref().is_some_and(|dirs| dirs.is_replaced(path))
             || self.hidden_changes.as_ref().is_some_and(|changes| changes.may_affect(file, moves))
+    }
+
+    /// Like [`mode_of_copy`](Self::mode_of_copy), but does not look for an ACL again.
+    fn mode_of_file(&mut self, path: &Path, file: &Status) -> io::Result<u16> {
+        let plain = (file.attributes.mode & 0o1777) as u16;
+        let moves = self.levels.last().map(|level| level.moves).unwrap_or_default();
+        // A mount changes no ctime.
+        let is_on_first_disk = self.levels[0].attributes.id.0 == file.attributes.id.0;
+        let changes = self.hidden_changes.as_ref();
+        if is_on_first_disk && changes.is_some_and(|changes| changes.rules_out_acl(file, moves)) {
+            return Ok(plain);
+        }
+
+        let mode = self.mode_of_copy(path, file)?;
+        self.has_seen_acl |= mode != plain;
+        Ok(mode)
     }
 
     /// Returns the permission bits and the sticky bit with which a copy grants nobody more than the

@@ -63,7 +63,7 @@ impl SourceWalk {
         }
         let modified = attributes.modified;
         // Without the sticky bit, whoever can write could also replace the entries of others.
-        let loses_sticky_bit = mode & 0o1000 != 0 && !self.states_modes && inode.is_none();
+        let loses_sticky_bit = mode & 0o1000 != 0 && self.description.is_none() && inode.is_none();
         let mode = mode & if loses_sticky_bit { 0o755 } else { 0o777 };
         let entry = ManifestEntry::End { mode, modified, is_incomplete, inode };
         let end = ListedEntry { entry, path: self.path.clone(), left_out: None, mark: UNKNOWN };

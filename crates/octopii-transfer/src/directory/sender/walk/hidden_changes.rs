@@ -37,6 +37,7 @@ impl SourceStamp {
             directory: directory.unwrap_or_else(|| origin_mark(at.as_os_str().as_bytes())),
             selection: origin_mark(&selection),
             began: clock::now(),
+            lacks_acls: false,
         }
     }
 }
@@ -58,6 +59,16 @@ impl HiddenChanges {
         }
         let was_compared = self.now.selection == self.copied.selection;
         is_replaced || !was_compared || is_recent(moves.possible)
+    }
+
+    /// Returns whether the last transfer has seen that the `file` has no ACL. Asking the system
+    /// takes as long as all other work for an unchanged file.
+    pub(super) fn rules_out_acl(&self, file: &Status, moves: DirMoves) -> bool {
+        let Self { now, copied } = self;
+        let was_read = now.directory == copied.directory && now.selection == copied.selection;
+        let is_untouched = file.changed.is_some()
+            && file.changed.max(moves.possible).is_some_and(|time| !self.is_recent(time));
+        copied.lacks_acls && was_read && is_untouched
     }
 
     /// Returns whether a time of the file system can lie after the start of the last transfer.
@@ -105,6 +116,7 @@ mod tests {
         directory: [1; 16],
         selection: [1; 16],
         began: Timestamp { seconds: 100, nanoseconds: 0 },
+        lacks_acls: true,
     };
 
     #[test]
