@@ -92,3 +92,6 @@ impl IncomingTrees {
         let _dropped_without_the_lock = self.policies.write().insert(purpose.to_owned(), policy);
     }
 }
+
+/// The only entry of a new file system. A source with nothing else counts as empty.
+const LOST_AND_FOUND: &str = "lost+found";

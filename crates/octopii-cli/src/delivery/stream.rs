@@ -35,6 +35,9 @@ const SIGNAL_DELAY: Duration = Duration::from_millis(250);
 /// Shells that can have the option `pipefail`, in order of preference.
 const SHELLS: [&str; 2] = ["bash", "/bin/sh"];
 
+/// Keeps `-e` inside `$(…)`. Only bash needs that, and knows it from version 4.4 on.
+const STRICT_SUBSTITUTIONS: &str = "shopt -s inherit_errexit 2>/dev/null || :; ";
+
 /// Origin of a stream.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum StreamProducer {
@@ -174,7 +177,9 @@ impl ShellProcess {
         if has_pipefail {
             command.args(["-o", "pipefail"]);
         }
-        command.arg("-c").arg(script).env_remove(TICKET_VARIABLE).stdout(Stdio::piped());
+        let mut steps = OsString::from(STRICT_SUBSTITUTIONS);
+        steps.push(script);
+        command.arg("-c").arg(steps).env_remove(TICKET_VARIABLE).stdout(Stdio::piped());
         let mut shell = Self(huge_pages::spawn(&mut command)?);
         let output = shell.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         Ok((shell, pipe::Receiver::from_owned_fd(output.into())?))

@@ -41,6 +41,7 @@ fn output_of_a_command_is_kept_only_after_success() {
         "echo part; kill -9 $$",
         "echo part; exec >&-; sleep 0.5; false",
         "false; echo end",
+        "rows=$(false; echo end); echo $rows",
     ] {
         failed(&send(command), 1, "the command failed");
     }

@@ -33,11 +33,9 @@ fn calls(trace: &str) -> Vec<Call> {
     let mut calls = Vec::new();
     let mut open: Vec<(&str, Call)> = Vec::new();
     for (at, line) in trace.lines().enumerate() {
-        let mut words = line.splitn(3, char::is_whitespace).map(str::trim_start);
-        let (Some(thread), Some(time), Some(rest)) = (words.next(), words.next(), words.next())
-        else {
-            continue;
-        };
+        // strace pads a short thread id with spaces.
+        let Some((thread, rest)) = line.split_once(' ') else { continue };
+        let Some((time, rest)) = rest.trim_start().split_once(' ') else { continue };
         let time: f64 = time.parse().unwrap_or_else(|e| panic!("{e}: {line}"));
         if let Some(resumed) = rest.strip_prefix("<... ") {
             let Some(begun) = open.iter().position(|(other, _)| *other == thread) else { continue };

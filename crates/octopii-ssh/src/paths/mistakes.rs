@@ -36,7 +36,9 @@ pub(crate) fn check_new_names(typed: &OsStr) -> Result<(), Error> {
     let names: Vec<_> = typed.as_bytes().split(|byte| *byte == b'/').collect();
     for (at, name) in names.iter().enumerate() {
         let (before, rest) = names.split_at(at);
-        let may_be_port = before.is_empty() && rest.len() > 1;
+        // `2022/` and `2022/05` are dates.
+        let next = rest.get(1).and_then(|next| next.first());
+        let may_be_port = before.is_empty() && next.is_some_and(|first| !first.is_ascii_digit());
         let Some(advice) = misreading(&String::from_utf8_lossy(name), may_be_port) else {
             continue;
         };

@@ -147,7 +147,9 @@ fn a_destination_for_a_shell_or_with_a_port_is_refused() {
         // It exists now.
         succeeded(&scene.run(&["send", "site", &to]));
     }
-    succeeded(&scene.line("send site web1:0622/photos"));
+    for date in ["0622/photos", "2022/", "1922/05/"] {
+        succeeded(&scene.line(&format!("send site web1:{date}")));
+    }
 }
 
 #[test]

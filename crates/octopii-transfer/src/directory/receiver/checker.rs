@@ -447,7 +447,7 @@ impl PolicyGrant {
             return;
         }
 
-        let history = CopyHistory::open(
+        let mut history = CopyHistory::open(
             &service.vfs,
             service.options.state_dir.as_deref(),
             &root.staging.absolute(&root.path),
@@ -458,6 +458,7 @@ impl PolicyGrant {
             root.publisher = Publisher::SetsEditsAside(EditedFiles {
                 ended: history.ended(),
                 latest: history.latest(),
+                pauses: history.end_pause(root.staging.was_interrupted),
                 was_interrupted: root.staging.was_interrupted,
                 warnings: Arc::clone(&root.warnings),
             });

@@ -399,8 +399,8 @@ impl ReceiverDisk {
     pub(super) fn limit(&self, removal: EntryRemover) -> Result<EntryRemover, TransferError> {
         let terms =
             self.policy.as_ref().map(|policy| policy.terms(&self.offer)).unwrap_or_default();
-        // The only entry is the end of the root.
-        if terms.refuses_empty_source && self.is_manifest_complete() && self.listed_entries() == 1 {
+        let is_empty = self.is_manifest_complete() && !self.checker.manifest.has_content();
+        if terms.refuses_empty_source && is_empty {
             return removal.limited(0, 0).map_err(|error| match error {
                 TransferError::Unacceptable(refusal) if refusal.code == FailureCode::TooLarge => {
                     let message =

@@ -7,6 +7,7 @@
 
 use std::ffi::OsStr;
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,9 @@ pub(crate) struct EditedFiles {
     pub(super) ended: Option<Timestamp>,
     /// When the last transfer of any files has ended.
     pub(super) latest: Timestamp,
-    /// Whether a transfer can have stored files since.
+    /// Times after `ended` in which no transfer has run.
+    pub(super) pauses: Vec<Range<Timestamp>>,
+    /// Whether a transfer can have stored files since `latest`.
     pub(super) was_interrupted: bool,
     pub(super) warnings: Arc<Warnings>,
 }
@@ -98,10 +101,11 @@ impl EditedFiles {
     /// `source` is the modification time of the sender's version.
     fn is_edited(&self, file: FileTimes, source: Option<Timestamp>) -> bool {
         let FileTimes { modified, changed, .. } = file;
+        let is_in_pause = self.pauses.iter().any(|it| it.start < changed && changed < it.end);
         let Some(created) = file.created else {
             return match self.ended {
                 Some(ended) if changed <= ended => false,
-                Some(_) if changed > self.latest && !self.was_interrupted => true,
+                Some(_) if is_in_pause || changed > self.latest && !self.was_interrupted => true,
                 _ => source.is_none_or(|source| modified > source),
             };
         };
@@ -113,7 +117,8 @@ impl EditedFiles {
             return is_written
                 && (modified == changed || clock::distance(created, modified) < SAVING);
         }
-        let may_be_stored = created > ended && (changed <= self.latest || self.was_interrupted);
+        let is_in_transfer = !is_in_pause && (changed <= self.latest || self.was_interrupted);
+        let may_be_stored = created > ended && is_in_transfer;
         // A snapshot of hard links moves the ctime, and keeps the content in any case.
         let may_be_linked = file.has_other_names && created <= self.latest;
         is_written || !(may_be_stored || may_be_linked)
@@ -152,6 +157,8 @@ mod tests {
             ("written and given a mode without a record", None, false, Some(40), 60, 70, true),
             ("written and given a mode in a watch", Some(50), true, Some(55), 60, 70, true),
             ("stored by a watch", Some(50), false, Some(52), 10, 53, false),
+            ("moved in between two rounds", Some(50), false, Some(54), 10, 54, true),
+            ("the same without creation times", Some(50), false, None, 10, 54, true),
             ("overwritten during a watch", Some(50), false, Some(40), 10, 53, true),
             ("written", Some(50), false, Some(40), 70, 70, true),
             ("written during a transfer", Some(50), false, Some(40), 45, 45, true),
@@ -165,6 +172,7 @@ mod tests {
             let edits = EditedFiles {
                 ended: ended.map(at),
                 latest,
+                pauses: vec![at(53)..at(55)],
                 was_interrupted,
                 warnings: Arc::default(),
             };

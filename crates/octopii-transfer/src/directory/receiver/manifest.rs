@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use octopii_vfs::{SpecialFile, Timestamp};
 
 use super::metadata::ListedMetadata;
+use crate::directory::LOST_AND_FOUND;
 use crate::directory::path::{MAX_DEPTH, MAX_DIRECTORY_PATH};
 use crate::directory::protocol::ManifestEntry;
 use crate::protocol::framing::Malformed;
@@ -84,6 +85,7 @@ pub(crate) enum ManifestItem {
 pub(crate) struct ManifestReader {
     order: ManifestOrder,
     count: u64,
+    has_content: bool,
     /// The directories whose end has not arrived, from the root on.
     levels: Vec<ManifestLevel>,
 }
@@ -135,6 +137,7 @@ impl ManifestReader {
         Self {
             order,
             count: 0,
+            has_content: false,
             levels: vec![ManifestLevel { path: root.to_owned(), ..ManifestLevel::default() }],
         }
     }
@@ -142,6 +145,11 @@ impl ManifestReader {
     /// Returns the number of entries so far.
     pub(crate) fn count(&self) -> u64 {
         self.count
+    }
+
+    /// Returns whether the source has more entries than a new file system.
+    pub(crate) fn has_content(&self) -> bool {
+        self.has_content
     }
 
     /// Returns whether the end of the root has arrived.
@@ -184,6 +192,7 @@ impl ManifestReader {
         };
 
         let depth = self.levels.len().checked_sub(1).ok_or(BEHIND_THE_END)?;
+        self.has_content |= depth == 0 && name != LOST_AND_FOUND.as_bytes();
         let parent = &mut self.levels[depth];
         let path = parent.path.join(OsStr::from_bytes(&name));
         let listed = IncomingEntry { number, path, content, inode, name, depth };

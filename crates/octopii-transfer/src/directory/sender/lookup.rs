@@ -16,6 +16,7 @@ use super::entry_errors::{missing_disk, unreadable};
 use super::followed_links::BrokenLink;
 use super::view_error::ViewError;
 use super::visited::VisitedEntries;
+use crate::directory::LOST_AND_FOUND;
 use crate::protocol::name::is_own_name;
 use crate::{EntryError, Exclude, FailureReason, TransferPlan};
 
@@ -106,13 +107,13 @@ pub(super) fn spare_missing_disks(
     failures.into_iter().collect()
 }
 
-/// Returns whether a walk would list no entry at all. Blocks.
+/// Returns whether a walk would list no more entries than a new file system has. Blocks.
 pub(super) fn is_empty(root: &DirHandle, plan: &TransferPlan) -> bool {
     // The walk reports the error, and then removes nothing.
-    let Ok(mut names) = root.list(Path::new("")) else { return false };
+    let Ok(names) = root.list(Path::new("")) else { return false };
     let exclude = &plan.exclude;
     let is_partial = plan.changed.as_ref().is_some_and(|dirs| !dirs.is_all());
-    !names.any(|name| {
+    !names.filter(|name| name != LOST_AND_FOUND).any(|name| {
         let path = Path::new(&name);
         // A watch must not search the whole source after each change.
         let is_unsearched = is_partial

@@ -4,7 +4,9 @@
 //! receiver which files its user has edited. A lost or outdated record only costs a comparison, so
 //! it is not synced. All methods block.
 
+use std::cmp::Reverse;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -21,7 +23,11 @@ use crate::protocol::framing::{Malformed, decode, put};
 const IN_STATE: &str = "compared";
 const VERSION: u8 = 1;
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// Number of pauses that a record holds. The shortest ones are forgotten first.
+const MAX_PAUSES: usize = 1024;
+const MAX_RECORD: u64 = 32 << 10;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct CopyRecord {
     /// Tells the directory from an earlier one with its path. The default without a creation time.
     directory: OriginHash,
@@ -32,6 +38,8 @@ pub(crate) struct CopyRecord {
     latest: Timestamp,
     /// No file is older than this state of the source.
     copied: SourceStamp,
+    /// The times since `ended` in which no transfer has run, as between the rounds of a watch.
+    pauses: Vec<Range<Timestamp>>,
 }
 
 /// The record of one directory during a transfer.
@@ -52,6 +60,9 @@ impl CopyRecord {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put(&mut out, &[&VERSION, &self.directory, &self.ended, &self.latest, &self.copied]);
+        for pause in &self.pauses {
+            put(&mut out, &[&pause.start, &pause.end]);
+        }
         out
     }
 
@@ -60,12 +71,17 @@ impl CopyRecord {
             if r.u8()? != VERSION {
                 return Err(Malformed("the record has an unknown version"));
             }
-            Ok(Self {
+            let mut record = Self {
                 directory: r.array()?,
                 ended: r.time()?,
                 latest: r.time()?,
                 copied: r.source_stamp()?,
-            })
+                pauses: Vec::new(),
+            };
+            while r.end().is_err() {
+                record.pauses.push(r.time()?..r.time()?);
+            }
+            Ok(record)
         })
     }
 
@@ -73,7 +89,8 @@ impl CopyRecord {
     fn find(vfs: &dyn Vfs, state_dir: Option<&Path>, dir: &Path) -> Self {
         let mark = vfs.open_dir(dir).ok().and_then(|dir| directory_mark(&*dir, Path::new("")));
         let directory = mark.unwrap_or_default();
-        let bytes = state_dir.and_then(|state| read_file(vfs, &file_for(state, dir), 1024).ok());
+        let read = |state| read_file(vfs, &file_for(state, dir), MAX_RECORD).ok();
+        let bytes = state_dir.and_then(read);
         let found = bytes.and_then(|bytes| Self::decode(&bytes).ok());
         found
             .filter(|found| found.directory == directory)
@@ -110,6 +127,21 @@ impl CopyHistory {
     /// Returns when the last transfer has ended.
     pub(crate) fn latest(&self) -> Timestamp {
         self.record.latest
+    }
+
+    /// Records that no transfer has run since the last one has ended, and returns all such times.
+    pub(crate) fn end_pause(&mut self, was_interrupted: bool) -> Vec<Range<Timestamp>> {
+        let has_record = self.ended().is_some();
+        let pauses = &mut self.record.pauses;
+        if has_record && !was_interrupted {
+            // The kernel can stamp the first file of this transfer with an earlier time.
+            pauses.push(self.record.latest..clock::earliest_stamp());
+        }
+        if pauses.len() > MAX_PAUSES {
+            pauses.sort_by_key(|pause| Reverse(clock::distance(pause.start, pause.end)));
+            pauses.truncate(MAX_PAUSES);
+        }
+        pauses.clone()
     }
 
     /// Returns whether this transfer skips directories, as those of a watch do.
@@ -152,6 +184,7 @@ impl CopyHistory {
         self.record.latest = clock::now();
         if !is_partial && !has_other_patterns {
             self.record.ended = self.record.latest;
+            self.record.pauses.clear();
         }
         match self.source {
             Some(_) if is_partial => {}
@@ -175,13 +208,14 @@ impl CopyHistory {
         }
     }
 
-    /// All records have the same length.
     fn overwrite(&self, file: &Path, bytes: &[u8]) -> io::Result<()> {
         let opened = self.vfs.open(file, OpenMode::ReadWrite).or_else(|_| {
             create_dir_all_durable(&*self.vfs, &file.with_file_name(""))?;
             self.vfs.open(file, OpenMode::CreateNew)
         });
-        opened?.write_all_at(bytes, 0)
+        let file = opened?;
+        file.write_all_at(bytes, 0)?;
+        file.set_len(bytes.len() as u64)
     }
 }
 
