@@ -37,7 +37,7 @@ jobs:
       matrix:
         suite: ${{ fromJSON(needs.list.outputs.suites) }}
     env:
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
       SUITE: ${{ matrix.suite }}
     steps:
       - uses: actions/checkout@v4

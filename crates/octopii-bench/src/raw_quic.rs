@@ -24,6 +24,7 @@ const MTU: u16 = 6500;
 
 /// Connects two endpoints. The server runs on the runtime `server_side`, the client on the current
 /// one.
+#[expect(deprecated, reason = "rustls prefers aws-lc, and we use ring")]
 pub(crate) async fn pair(server_side: &tokio::runtime::Handle) -> Outcome<QuicPair> {
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519)?;
     let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?;

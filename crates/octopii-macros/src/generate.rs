@@ -6,6 +6,7 @@
 
 use proc_macro2::{Group, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote, quote_spanned};
+use syn::Visibility;
 use syn::ext::IdentExt;
 
 use crate::definition::{Message, Method, Service};
@@ -16,6 +17,7 @@ pub(crate) fn module(service: &Service) -> TokenStream {
     let declarations = methods.iter().map(|method| declaration(service, method));
     let registrations = methods.iter().map(|method| registration(service, method));
     let calls = methods.iter().map(|method| call(service, method));
+    let trait_visibility = from_inside(visibility);
     quote_spanned! { Span::mixed_site() =>
         #(#attributes)*
         #visibility mod #module {
@@ -23,7 +25,7 @@ pub(crate) fn module(service: &Service) -> TokenStream {
             use super::*;
 
             /// Server side of this service. Its methods run like the handlers of a router.
-            pub trait Service: ::core::marker::Send + ::core::marker::Sync + 'static {
+            #trait_visibility trait Service: ::core::marker::Send + ::core::marker::Sync + 'static {
                 #(#declarations)*
             }
 
@@ -62,6 +64,19 @@ pub(crate) fn module(service: &Service) -> TokenStream {
                 #(#calls)*
             }
         }
+    }
+}
+
+/// Spells the `visibility` of a module for an item inside it. The futures of a trait cannot yield
+/// types that are more private than the trait.
+fn from_inside(visibility: &Visibility) -> TokenStream {
+    match visibility {
+        Visibility::Restricted(scope) if scope.path.segments[0].ident != "crate" => {
+            let steps = scope.path.segments.iter().filter(|step| step.ident != "self");
+            quote!(pub(in super #(:: #steps)*))
+        }
+        Visibility::Inherited => quote!(pub(super)),
+        absolute => absolute.to_token_stream(),
     }
 }
 

@@ -204,7 +204,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use octopii_vfs::RealVfs;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

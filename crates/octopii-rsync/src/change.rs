@@ -60,7 +60,7 @@ impl Item {
     /// Returns an item without metadata.
     pub(super) fn new(flags: Flags, path: &Path, class: EntryClass) -> Self {
         let mut path =
-            if path == "" { b".".to_vec() } else { path.as_os_str().as_bytes().to_vec() };
+            if path.is_empty() { b".".to_vec() } else { path.as_os_str().as_bytes().to_vec() };
         if class == EntryClass::Directory {
             path.push(b'/');
         }

@@ -397,7 +397,7 @@ impl ReceiveRules for Destination {
         if is_directory && !self.scope.deletes_in(path) {
             return false;
         }
-        if path == "" {
+        if path.is_empty() {
             return true;
         }
         if self.layers.lock().is_backup(path) || !self.scope.admits(path, is_directory) {

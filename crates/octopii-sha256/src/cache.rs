@@ -197,7 +197,7 @@ fn polyval_of(mut polyval: Polyval, parts: &[&[u8]]) -> [u8; BLOCK_SIZE] {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::hasher::{bytes_hashed_by_this_thread, sha256};

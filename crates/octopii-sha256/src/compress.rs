@@ -88,7 +88,6 @@ fn vectorized(state: &mut [u32; 8], blocks: &[Block]) {
 
 /// Computes the schedules of a group of blocks, and adds the constants.
 #[inline(always)]
-#[expect(clippy::needless_range_loop, reason = "each lane reads several rows of the same array")]
 fn schedule(w: &mut Schedules, group: &[Block; LANES]) {
     for (lane, block) in group.iter().enumerate() {
         for (t, word) in block.as_chunks().0.iter().enumerate() {

@@ -19,12 +19,12 @@ const OTHERS: u8 = 0x20;
 
 /// Returns the part of `mode` with which an entry without an ACL grants nobody more than `acl`.
 pub fn mode_within_acl(mode: u32, acl: &[u8]) -> u32 {
-    let entries = || acl.get(HEADER_LEN..).unwrap_or_default().chunks_exact(ENTRY_LEN);
-    let mask = entries().find(|entry| entry[0] == MASK).map_or(0o7, |entry| entry[2]);
+    let (entries, _) = acl.get(HEADER_LEN..).unwrap_or_default().as_chunks::<ENTRY_LEN>();
+    let mask = entries.iter().find(|entry| entry[0] == MASK).map_or(0o7, |entry| entry[2]);
 
     let mut for_group = 0o7;
     let mut for_others = 0o7;
-    for entry in entries() {
+    for entry in entries {
         let granted = u32::from(entry[2] & mask);
         // Without its entry, a named user or group would get the permissions of either class.
         if matches!(entry[0], GROUP | NAMED_USER) {
@@ -40,10 +40,10 @@ pub fn mode_within_acl(mode: u32, acl: &[u8]) -> u32 {
 /// Returns `acl` as `chmod` with this `mode` would leave it.
 pub fn acl_with_mode(acl: &[u8], mode: u32) -> Vec<u8> {
     let mut acl = acl.to_owned();
-    let entries = acl.get_mut(HEADER_LEN..).unwrap_or_default();
-    let has_mask = entries.chunks_exact(ENTRY_LEN).any(|entry| entry[0] == MASK);
+    let (entries, _) = acl.get_mut(HEADER_LEN..).unwrap_or_default().as_chunks_mut::<ENTRY_LEN>();
+    let has_mask = entries.iter().any(|entry| entry[0] == MASK);
 
-    for entry in entries.chunks_exact_mut(ENTRY_LEN) {
+    for entry in entries {
         let shift = match entry[0] {
             OWNER => 6,
             MASK => 3,

@@ -53,6 +53,7 @@ pub(crate) async fn plain(load: Load, server: Handle) -> Outcome<Sample> {
     taken
 }
 
+#[expect(deprecated, reason = "rustls prefers aws-lc, and we use ring")]
 pub(crate) async fn tls(load: Load, server: Handle) -> Outcome<Sample> {
     let ours = certificate::make()?;
     let chain = || vec![CertificateDer::from(ours.certificate_der.clone())];

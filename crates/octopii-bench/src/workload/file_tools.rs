@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 use octopii_bench::Outcome;
 use octopii_bench::report::{Subject, in_turn, median, ratios};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{RngExt, Rng, SeedableRng};
 
 use crate::hosts::Link;
 use crate::workload::file_tools::servers::{Cost, Servers, Tool};
@@ -139,7 +139,7 @@ pub(crate) fn distant(dir: &Path, mib: usize, mbit: u32) -> Outcome<()> {
 
 pub(super) fn write_random(path: &Path, len: usize) -> Outcome<File> {
     let (mut file, mut random, mut block) =
-        (File::create(path)?, SmallRng::from_os_rng(), vec![0; len.min(MIB)]);
+        (File::create(path)?, rand::make_rng::<SmallRng>(), vec![0; len.min(MIB)]);
     for at in (0..len).step_by(MIB) {
         random.fill_bytes(&mut block);
         file.write_all(&block[..MIB.min(len - at)])?;

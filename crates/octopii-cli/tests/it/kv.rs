@@ -207,7 +207,7 @@ fn acknowledged_keys_survive_kills_during_checkpoints() {
             commit(found + 1).await;
             acknowledged = found + 1;
             let writing = async {
-                for n in found + 2.. {
+                for n in found + 2..u64::MAX {
                     commit(n).await;
                     acknowledged = n;
                 }

@@ -125,6 +125,7 @@ async fn strangers_cannot_take_all_connections() {
 }
 
 #[tokio::test]
+#[expect(deprecated, reason = "rustls prefers aws-lc, and we use ring")]
 async fn other_addresses_need_tls_and_certificates_are_reloaded() {
     let (cluster, dir, mut settings) =
         (Cluster::start(1).await, tempfile::tempdir().unwrap(), settings());
@@ -167,6 +168,7 @@ async fn other_addresses_need_tls_and_certificates_are_reloaded() {
 }
 
 #[tokio::test]
+#[expect(deprecated, reason = "rustls prefers aws-lc, and we use ring")]
 async fn only_a_renewal_replaces_the_certificate_without_a_signal() {
     let (cluster, dir, mut settings) =
         (Cluster::start(1).await, tempfile::tempdir().unwrap(), settings());

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use data_encoding::HEXLOWER;
-use rand::Rng;
+use rand::RngExt;
 
 /// Position of a call in a distributed trace: the `traceparent` of W3C Trace Context, level 1.
 ///

@@ -7,7 +7,7 @@ use octopii_rpc::internal::describe;
 use octopii_rpc::{Bincode, Codec, CodecError, Json, SelfDescribing, TypeInfo};
 use octopii_testkit::seeds;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Value, json};

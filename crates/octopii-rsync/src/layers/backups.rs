@@ -223,7 +223,7 @@ impl BackupLayer {
     /// Returns the rest of a real path that lies below `--backup-dir`.
     fn below_backup_dir<'a>(&self, real: &'a Path) -> Option<&'a Path> {
         let below = real.strip_prefix(self.dir.as_ref()?).ok()?;
-        (below != "").then_some(below)
+        (!below.is_empty()).then_some(below)
     }
 
     /// Gives a new directory the metadata of its `original` in the destination. Without one, it

@@ -17,7 +17,7 @@ fn sources(seed: u64) -> Vec<String> {
             format!("hash map {order:?}"),
             format!("ring {system:?}"),
             format!("rand {}", rand::random::<u64>()),
-            format!("getrandom {:?}", rand::TryRngCore::try_next_u64(&mut rand::rngs::OsRng)),
+            format!("getrandom {:?}", rand::TryRng::try_next_u64(&mut rand::rngs::SysRng)),
         ]
     };
     std::thread::spawn(ask).join().unwrap()

@@ -136,7 +136,7 @@ const CHANGE: usize = 40_000;
 /// Returns `old` with a part of `new` in each MiB.
 fn changed(old: &[u8], new: &[u8]) -> Vec<u8> {
     let mut content = old.to_vec();
-    for (block, part) in content.chunks_exact_mut(BLOCK).zip(new.chunks(CHANGE)) {
+    for (block, part) in content.as_chunks_mut::<BLOCK>().0.iter_mut().zip(new.chunks(CHANGE)) {
         block[300_123..][..CHANGE].copy_from_slice(part);
     }
     content

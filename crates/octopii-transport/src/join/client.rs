@@ -355,7 +355,7 @@ fn client_config(authority: AuthorityPin) -> Result<quinn::ClientConfig, JoinErr
     config.initial_dst_cid_provider(Arc::new(|| {
         let mut id = [0; 20];
         id[..MARK.len()].copy_from_slice(&MARK);
-        rand::Rng::fill(&mut rand::rng(), &mut id[MARK.len()..]);
+        rand::fill(&mut id[MARK.len()..]);
         quinn_proto::ConnectionId::new(&id)
     }));
     Ok(config)

@@ -245,7 +245,7 @@ mod tests {
     use quinn::UdpPoller;
     use quinn::udp::RecvMeta;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::socket::AlwaysWritable;

@@ -13,7 +13,7 @@ use octopii_transport::{
     ClusterAuthority, Connection, Endpoint, PeerRole, RecvStream, RevocationSubject, Rights,
     SendStream, StreamError, StreamKind, Transport,
 };
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tokio::time::timeout;
 
 use self::middlebox::{Fault, Middlebox};

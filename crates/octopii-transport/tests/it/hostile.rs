@@ -37,6 +37,7 @@ async fn a_node_of_another_cluster_gets_no_stream() {
 /// The client has the certificate of the authority, which is not secret, but no certificate of its
 /// own.
 #[simulated]
+#[expect(deprecated, reason = "rustls prefers aws-lc, and we use ring")]
 async fn a_client_without_a_certificate_gets_no_stream() {
     let authority = ClusterAuthority::generate().unwrap();
     let a = endpoint(&authority, 1);

@@ -188,6 +188,7 @@ async fn certificates_of_another_authority_are_refused() {
 /// The id of a cluster is not secret, so an attacker can create an authority with the same id. The
 /// token pins the real one.
 #[tokio::test]
+#[expect(deprecated, reason = "rustls prefers aws-lc, and we use ring")]
 async fn the_token_pins_the_authority() {
     let desk = Desk::new(ClusterAuthority::generate().unwrap());
     let cluster = format!("{}.octopii.internal", desk.authority.cluster());
@@ -232,6 +233,7 @@ async fn stranger(
 }
 
 /// Like [`stranger`], but connects from 127.0.0.`host`.
+#[expect(deprecated, reason = "rustls prefers aws-lc, and we use ring")]
 async fn stranger_at(
     host: u8,
     authority: &ClusterAuthority,
@@ -255,7 +257,7 @@ async fn stranger_at(
     if mark {
         config.initial_dst_cid_provider(Arc::new(|| {
             let mut id = *b"\x8foctojoi............";
-            rand::Rng::fill(&mut rand::rng(), &mut id[8..]);
+            rand::fill(&mut id[8..]);
             quinn_proto::ConnectionId::new(&id)
         }));
     }

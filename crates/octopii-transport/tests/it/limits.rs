@@ -28,6 +28,7 @@ fn parts(
     (node, roots, PrivateKeyDer::from_pem_slice(pem.as_bytes()).unwrap())
 }
 
+#[expect(deprecated, reason = "rustls prefers aws-lc, and we use ring")]
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

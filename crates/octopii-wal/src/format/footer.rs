@@ -70,7 +70,7 @@ impl FooterSummary {
         let pages_at = at.checked_add(pages(len as u64))?;
         let slots = file_len.checked_sub(pages_at)? / PAGE * SLOTS as u64;
         let mut runs = Vec::with_capacity((len - HEADER_LEN) / RUN_LEN);
-        for run in bytes[HEADER_LEN..].chunks_exact(RUN_LEN) {
+        for run in bytes[HEADER_LEN..].as_chunks::<RUN_LEN>().0 {
             let [first, count, bytes, number] = [8, 16, 24, 32].map(|at| u64_at(run, at));
             let end = first.checked_add(count)?;
             if count == 0 || number.checked_add(count)? > slots {
@@ -125,14 +125,14 @@ pub(crate) fn decode_slots(bytes: &[u8], stretch: &FooterSlots, salt: u64) -> Op
     let at = slots_range(stretch).start;
     let skip = (stretch.number % SLOTS as u64) as usize;
     let mut out = Vec::with_capacity(stretch.count as usize);
-    for (i, page) in bytes.chunks_exact(PAGE as usize).enumerate() {
+    for (i, page) in bytes.as_chunks::<{ PAGE as usize }>().0.iter().enumerate() {
         let page_at = at + i as u64 * PAGE;
         let checksum = slots_checksum(&page[..SLOTS_END], page_at, salt, stretch.summary);
         if checksum != u32_at(page, SLOTS_END) {
             return None;
         }
         let left = stretch.count as usize - out.len();
-        let slots = page[..SLOTS_END].chunks_exact(SLOT_LEN);
+        let slots = page[..SLOTS_END].as_chunks::<SLOT_LEN>().0.iter();
         let slots = slots.skip(if i == 0 { skip } else { 0 }).take(left);
         out.extend(slots.map(|slot| Slot { offset: u32_at(slot, 0), len: u32_at(slot, 4) }));
     }

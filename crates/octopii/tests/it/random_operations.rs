@@ -21,7 +21,7 @@ use octopii::transfer::Digest;
 use octopii::{ChunkSource, OctopiiNode, OctopiiRuntime, RuntimeOptions, Settings};
 use octopii_testkit::{eventually, seeds};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};

@@ -69,6 +69,7 @@ pub(super) async fn start(dir: &Path) -> Outcome<(Etcd, Vec<Daemon>)> {
 }
 
 /// Reads the files `cert` and `key`, which the members use too.
+#[expect(deprecated, reason = "rustls prefers aws-lc, and we use ring")]
 pub(super) fn client_config(dir: &Path) -> Outcome<Arc<rustls::ClientConfig>> {
     let (cert, mut roots) =
         (CertificateDer::from_pem_file(dir.join("cert"))?, rustls::RootCertStore::empty());

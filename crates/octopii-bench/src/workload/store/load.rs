@@ -8,7 +8,7 @@ use octopii::kv::KeyRange;
 use octopii_bench::Outcome;
 use octopii_bench::report::quantile;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::JoinSet;
 
@@ -100,7 +100,7 @@ impl Load {
             let (store, count, goes_on) = (store.clone(), Arc::clone(&count), goes_on.clone());
             clients.spawn(async move {
                 let (mut random, mut key, mut times) =
-                    (SmallRng::from_os_rng(), [0; 16], Vec::new());
+                    (rand::make_rng::<SmallRng>(), [0; 16], Vec::new());
                 while let number = count.fetch_add(1, Ordering::Relaxed)
                     && goes_on(number)
                 {

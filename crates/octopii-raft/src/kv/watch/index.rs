@@ -135,7 +135,7 @@ fn remove<T: Ord + Copy>(tree: &mut RangeTree<T>, position: (&[u8], T)) {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

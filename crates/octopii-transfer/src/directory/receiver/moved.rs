@@ -418,7 +418,7 @@ fn is_searched(
     let path = root.within(path);
     let is_excluded = checker.terms.exclude.matches(path, is_directory)
         || checker.protected.matches(path, is_directory);
-    (path == "" || !is_excluded) && checker.rules.is_searched(path, is_directory)
+    (path.is_empty() || !is_excluded) && checker.rules.is_searched(path, is_directory)
 }
 
 /// Copies the basis of a wanted file under a hidden name, if it has this `digest`. Returns `None`

@@ -25,7 +25,7 @@ impl MemoryBudget {
     /// Reserves `bytes`. Returns `None` if fewer bytes are free.
     pub(crate) fn reserve(self: &Arc<Self>, bytes: u64) -> Option<MemoryReservation> {
         let take = |used: u64| used.checked_add(bytes).filter(|&sum| sum <= self.limit);
-        self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).ok()?;
+        self.used.try_update(Ordering::Relaxed, Ordering::Relaxed, take).ok()?;
         Some(MemoryReservation { budget: Arc::clone(self), bytes })
     }
 

@@ -15,7 +15,7 @@ use octopii_testkit::{seeds, simulated};
 use octopii_vfs::SpecialFile;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 
 use super::snapshot::{acl, assert_same, make_special, set_attribute, set_time, snapshot};

@@ -9,7 +9,7 @@ use octopii_testkit::simulated;
 use octopii_transfer::{Exclude, TreeOptions};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{chmod, counts, put};
 use crate::nodes::{Node, names, quick};
