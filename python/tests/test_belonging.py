@@ -63,7 +63,8 @@ def node(address: str, port: int, code: str = "not_found") -> Iterator[list[str]
 
 def test_each_address_of_a_name_is_a_node(names: Names, port: int) -> None:
     names["kv.test"] = ["127.0.0.1", "127.0.0.2", "127.0.0.3"]
-    with octopii.Client(f"http://kv.test:{port}", token="t", timeout=4) as client:
+    url = f"http://kv.test:{port}"
+    with octopii.Client(url, token="t", timeout=4, allow_clear_text=True) as client:
         with node("127.0.0.2", port, "unavailable") as full, node("127.0.0.3", port) as healthy:
             assert client.kv.get("a") is client.kv.get("a") is None
         assert (full, healthy) == ([f"kv.test:{port}"], [f"kv.test:{port}"] * 2)
@@ -91,9 +92,9 @@ def test_node_with_two_addresses_cannot_refuse_the_token_alone(names: Names, por
         node("127.0.0.3", port, "unauthenticated"),
         node("127.0.0.4", port),
     ):
-        assert octopii.Client(urls, token="t").kv.get("a") is None
+        assert octopii.Client(urls, token="t", allow_clear_text=True).kv.get("a") is None
         with pytest.raises(octopii.Error) as refusal:
-            octopii.Client(urls[0], token="t").kv.get("a")
+            octopii.Client(urls[0], token="t", allow_clear_text=True).kv.get("a")
         assert refusal.value.code == "unauthenticated"
 
 

@@ -75,21 +75,27 @@ def test_write_with_a_lost_response_is_applied_once(cluster, kv, key):
         assert lossy.lost == 5
 
 
-def test_empty_prefix_warns(kv, key, caplog):
-    kv.delete_prefix(key)
-    assert not caplog.messages
+def test_only_delete_all_removes_every_key(kv, key):
     kv.put(key, "1")
-    kv.transaction().delete_prefix("")
-    assert kv.delete_prefix("") >= 1
-    assert caplog.messages == ["the prefix is empty, so the deletion covers all keys"] * 2
+    for delete in (kv.delete_prefix, kv.transaction().delete_prefix):
+        with pytest.raises(ValueError, match="delete_all"):
+            delete("")
+    assert kv.transaction().delete_all().commit().deleted >= 1
+    kv.put(key, "1")
+    assert kv.delete_all() == 1
 
 
-@pytest.mark.filterwarnings("error::RuntimeWarning")
-def test_truth_of_a_failed_transaction_warns(kv, key):
+def test_a_failed_transaction_is_false(kv, key):
     assert kv.transaction().put(key, "taken").commit()
-    failed = kv.transaction().when_value(key, "free").put(key, "mine").commit()
-    with pytest.warns(RuntimeWarning, match="succeeded"):
-        assert failed
+    assert not kv.transaction().when_value(key, "free").put(key, "mine").commit()
+
+
+def test_a_token_leaves_the_machine_only_encrypted():
+    for url in ("http://192.0.2.1:4780", "http://kv.test:4780"):
+        with pytest.raises(ValueError, match="clear text"):
+            octopii.Client(["http://127.0.0.1:4780", url], token="t")
+        octopii.Client(url, token="t", allow_clear_text=True).close()
+    octopii.Client(["http://localhost:1", "http://[::1]:1", "https://kv.test"], token="t").close()
 
 
 def test_lease_ends_with_its_block(kv, key):

@@ -27,6 +27,7 @@ use std::process::ExitCode;
 
 use futures_util::future::LocalBoxFuture;
 use octopii::OctopiiRuntime;
+use octopii::internal::{Misspelling, find_misspelt_variable};
 use octopii_ssh::internal::{answer_if_askpass, enforce_signals, survive_file_size_limit};
 
 use crate::args::{Args, Command, GetArgs, SendArgs, with_suggestion};
@@ -121,6 +122,7 @@ fn main() -> ExitCode {
         Command::Send(_) | Command::Get(_) | Command::Ls(_) | Command::Recv(_)
     );
     log::init(filter, is_transfer);
+    warn_of_misspelt_variable();
     let output = Output::new(args.json).quiet(is_quiet).strict(is_strict).verbose(is_verbose);
     let output = match &args.command {
         Command::Node(_) | Command::Up(_) | Command::Share(_) => output.of_service(),
@@ -145,6 +147,15 @@ fn main() -> ExitCode {
     }
     log::STDERR.drain(log::LAST_WAIT);
     outcome.map_or_else(|failure| failure.code.into(), |()| ExitCode::SUCCESS)
+}
+
+/// A node checks the variables of its settings when it reads them.
+fn warn_of_misspelt_variable() {
+    let names = ["DATA_PORT", "IDENTITY", "JOIN", "NODES", "STATE_DIR", "TICKET", "TRANSPORT"];
+    let known = names.map(|name| format!("OCTOPII_{name}"));
+    if let Some(Misspelling { typed, meant }) = find_misspelt_variable(&known) {
+        tracing::warn!(target: log::ADVICE, "{typed} has no effect: did you mean {meant}?");
+    }
 }
 
 /// Prints a last object, if the caller asks for it. A program that ignores SIGCHLD, or reaps all

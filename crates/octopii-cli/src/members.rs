@@ -40,17 +40,6 @@ impl ClusterStatus {
         Ok(Self { answers, members })
     }
 
-    /// Like [`query`](Self::query), but returns only the leader's answer if the leader is found
-    /// quickly. A member that is down then causes no delay.
-    pub(crate) async fn query_leader(client: &Client) -> Result<Self, Failure> {
-        let searches = client.nodes().iter().map(|addr| find_leader(client, addr).boxed_local());
-        let mut found = searches.collect::<FuturesUnordered<_>>().filter_map(std::future::ready);
-        let Ok(Some((addr, leader))) = timeout(STRAGGLER_TIMEOUT, found.next()).await else {
-            return Self::query(client).await;
-        };
-        Ok(Self { members: leader.members.clone(), answers: [(addr, Ok(leader))].into() })
-    }
-
     /// Lets the members judge their cluster, and returns the reports of the nodes that have
     /// answered. Nodes of earlier releases have none.
     pub(crate) async fn judge(&self, client: &Client) -> (Verdict, Vec<Report>) {
@@ -162,17 +151,6 @@ async fn query_nodes(client: &Client) -> BTreeMap<Address, Result<NodeStatus, St
     }
     answers.retain(|addr, answer| answer.is_err() || kept.values().any(|kept| kept == addr));
     answers
-}
-
-/// Returns the address and the status of the leader that the node at `addr` knows.
-async fn find_leader(client: &Client, addr: &Address) -> Option<(Address, NodeStatus)> {
-    let node = client.status_of(addr).await.ok()?;
-    if node.role == "leader" {
-        return Some((addr.clone(), node));
-    }
-    let member = node.members.iter().find(|member| Some(member.id) == node.leader)?;
-    let leader = client.status_of(&member.addr).await.ok()?;
-    (leader.role == "leader").then(|| (member.addr.clone(), leader))
 }
 
 /// Sends all requests at once. Returns the answers by the position of their request, without those

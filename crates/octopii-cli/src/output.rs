@@ -12,8 +12,11 @@ pub(crate) mod warnings;
 
 use std::ffi::OsStr;
 use std::fmt::Display;
+use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{LazyLock, OnceLock};
@@ -275,6 +278,30 @@ fn write_now(bytes: &[u8]) {
             let _ = WRITE_ERROR.set(e);
         }
     }
+}
+
+/// Prepares standard output for a secret. If it is a file of this user, as after `> FILE`, other
+/// users lose their access.
+pub(crate) fn make_stdout_private() -> Result<(), Failure> {
+    let restrict = || {
+        let file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        let found = file.metadata()?;
+        let user = rustix::process::geteuid();
+        let is_own = found.uid() == user.as_raw() || user.is_root();
+        if found.is_file() && is_own && found.mode() & 0o077 != 0 {
+            file.set_permissions(Permissions::from_mode(found.mode() & 0o700))?;
+            if found.len() > 0 {
+                tracing::warn!(
+                    target: log::ADVICE,
+                    "the output has a secret, so only its owner can read the file now"
+                );
+            }
+        }
+        Ok(())
+    };
+    restrict().map_err(|e: io::Error| {
+        Failure::failed(format!("cannot make the output file private, so use a pipe: {e}"))
+    })
 }
 
 /// Standard output without a buffer. After a signal, a write that blocks ends the process.

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use octopii::NodeBuilder;
 use octopii::identity::{Identity, Revocation};
-use octopii::internal::{RevocationStore, create_dir_durable, write_file_durable};
+use octopii::internal::{
+    RevocationStore, create_dir_durable, split_revocations, write_file_durable,
+};
 use octopii::vfs::{RealVfs, read_file};
 use parking_lot::Mutex;
 
@@ -28,19 +30,27 @@ struct RevocationFile {
     known: Mutex<BTreeSet<RevocationEntry>>,
 }
 
+/// The files for the revocations of operators and of rotations.
+#[derive(Debug)]
+struct RevocationFiles([RevocationFile; 2]);
+
 /// Lets a node with the identity `own` begin with the revocations of its earlier runs, and store
 /// further ones.
 pub(crate) fn remember(builder: NodeBuilder, own: &Identity) -> Result<NodeBuilder, Failure> {
-    let name = format!("{}-{}", own.cluster(), own.node_id());
-    let path = octopii::identity::state_dir().map(|dir| dir.join("revocations").join(name));
-    let path = path.map_err(|e| e.to_string());
-    let known = match &path {
-        Ok(path) => read_at_start(path)?,
-        Err(_) => BTreeSet::new(),
+    let mut stored = Vec::new();
+    let mut open = |suffix| {
+        let name = format!("{}-{}{suffix}", own.cluster(), own.node_id());
+        let path = octopii::identity::state_dir().map(|dir| dir.join("revocations").join(name));
+        let path = path.map_err(|e| e.to_string());
+        let known = match &path {
+            Ok(path) => read_at_start(path)?,
+            Err(_) => BTreeSet::new(),
+        };
+        stored.extend(known.iter().flatten());
+        Ok::<_, Failure>(RevocationFile { path, known: Mutex::new(known) })
     };
-    let stored = known.iter().flatten().copied().collect();
-    Ok(builder
-        .revocations(stored, Some(Arc::new(RevocationFile { path, known: Mutex::new(known) }))))
+    let files = RevocationFiles([open("")?, open(".rotations")?]);
+    Ok(builder.revocations(stored, Some(Arc::new(files))))
 }
 
 fn read_at_start(path: &Path) -> Result<BTreeSet<RevocationEntry>, Failure> {
@@ -77,15 +87,20 @@ fn read(path: &Path) -> io::Result<BTreeSet<RevocationEntry>> {
     Ok(entries.iter().copied().collect())
 }
 
-impl RevocationStore for RevocationFile {
+impl RevocationStore for RevocationFiles {
+    fn store(&self, revocations: &[u8]) -> io::Result<()> {
+        let mut parts = self.0.iter().zip(split_revocations(revocations));
+        parts.try_for_each(|(file, part)| file.store(&part))
+    }
+}
+
+impl RevocationFile {
     fn store(&self, revocations: &[u8]) -> io::Result<()> {
         let path = self.path.as_ref().map_err(|reason| io::Error::other(reason.clone()))?;
         let merged = self.merge_into(path, revocations.as_chunks().0.iter().copied().collect());
         merged.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))
     }
-}
 
-impl RevocationFile {
     /// Replaces the entries of this process with `own`, and keeps those that another process has
     /// added.
     fn merge_into(&self, path: &Path, own: BTreeSet<RevocationEntry>) -> io::Result<()> {

@@ -23,6 +23,7 @@ use crate::exit::Failure;
 use crate::files::read_limited;
 use crate::output::CommandLine;
 use crate::output::log::STDERR;
+use crate::output::make_stdout_private;
 
 /// Moves a ticket from the arguments to the environment, and starts this program again in the same
 /// process.
@@ -221,6 +222,7 @@ impl PairingPlan {
         pairing: &Pairing,
         advertised: &[SocketAddr],
     ) -> Result<(), Failure> {
+        make_stdout_private()?;
         let text = pairing.ticket().expose();
         let port = pairing.node().local_addr().port();
         let through = match advertised.first() {

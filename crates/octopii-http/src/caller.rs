@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use axum::http::{Method, header};
+use axum::http::{Method, StatusCode, header};
 use octopii::identity::{HttpToken, Right, Rights};
 use octopii::internal::HeldVersion;
 use octopii::kv::KeyRange;
@@ -203,10 +203,18 @@ impl Caller {
         &self,
         name: &str,
         version: Option<u64>,
+        path: &[u8],
     ) -> Result<HeldVersion, ApiError> {
         self.check_release(name)?;
         let guest = self.app.node.guest(self.token.id(), self.token.is_operator, self.addr);
-        Ok(Box::pin(guest.open_version(name, version)).await?)
+        Box::pin(guest.open_version(name, version)).await.map_err(|status| match status.code {
+            Code::DataLoss => {
+                let path = String::from_utf8_lossy(path);
+                let message = format!("cannot serve /{path}: {}", status.message);
+                ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "data_loss", message)
+            }
+            _ => status.into(),
+        })
     }
 
     fn check_release(&self, name: &str) -> Result<(), ApiError> {

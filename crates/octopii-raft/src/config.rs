@@ -207,8 +207,7 @@ impl RaftConfig {
             enable_leader_restore: Some(false),
             // `background::candidacy` turns elections on.
             enable_elect: false,
-            // A member that was started from a copy is less dangerous if it catches up. The leader
-            // reports it.
+            // A member that was started from a copy, or whose disk was rolled back, must catch up.
             allow_log_reversion: Some(true),
             // `background::heartbeat` sends the heartbeats.
             enable_tick: false,

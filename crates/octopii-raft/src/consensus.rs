@@ -4,6 +4,7 @@ pub(crate) mod background;
 mod changes;
 pub(crate) mod formation;
 mod health;
+mod history;
 mod leadership;
 mod position;
 pub(crate) mod request;
@@ -20,6 +21,8 @@ use std::future::Future;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -174,6 +177,13 @@ impl Consensus {
             *inner.obstacle.lock() = formed.clone().err();
             formed
         })
+    }
+
+    /// Keeps [`bootstrap`](Self::bootstrap) from forming a new cluster, because this node has been
+    /// a member before. It can still be added to an existing one.
+    #[doc(hidden)]
+    pub fn forbid_formation(&self) {
+        self.inner.local().has_formed_before.store(true, Ordering::Relaxed);
     }
 
     /// Returns the reason why [`bootstrap`](Self::bootstrap) has not formed the cluster so far.
@@ -346,8 +356,27 @@ impl Consensus {
 
     #[compile_once]
     async fn read(&self, query: Option<Bytes>) -> Result<Bytes, ConsensusError> {
+        self.inner.machine.check_trusted()?;
         let answer = self.read_even_if_diverged(query).await;
-        self.inner.machine.check_not_diverged().and(answer)
+        if self.inner.network().is_disputed() {
+            self.wait_for_decision().await;
+        }
+        self.inner.machine.check_trusted().and(answer)
+    }
+
+    /// Waits until the comparison has judged a difference that was found a moment ago.
+    async fn wait_for_decision(&self) {
+        let inner = Arc::clone(&self.inner);
+        let waiting = self.run(async move {
+            let end = Instant::now() + inner.config.request_timeout;
+            while inner.network().is_disputed()
+                && inner.machine.check_trusted().is_ok()
+                && Instant::now() < end
+            {
+                tokio::time::sleep(DECISION_POLL).await;
+            }
+        });
+        waiting.await;
     }
 
     async fn read_even_if_diverged(&self, query: Option<Bytes>) -> Result<Bytes, ConsensusError> {
@@ -374,12 +403,30 @@ impl Consensus {
     /// this call. The node applies further commands meanwhile.
     /// [`stage_backup`](crate::stage_backup) restores it.
     ///
-    /// A node that has diverged from the majority returns its own state.
+    /// Fails on a node that has diverged from the majority, or differs from another member.
     #[compile_once]
     pub async fn backup(
         &self,
     ) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
-        self.read_even_if_diverged(None).await?;
+        self.read(None).await?;
+        self.own_backup().await
+    }
+
+    /// Like [`backup`](Self::backup), but a node with a doubtful state returns that state.
+    #[compile_once]
+    pub async fn force_backup(
+        &self,
+    ) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
+        // Such a node takes no further entries, so it cannot catch up.
+        if !self.inner.machine.has_lost_writes() {
+            self.read_even_if_diverged(None).await?;
+        }
+        self.own_backup().await
+    }
+
+    async fn own_backup(
+        &self,
+    ) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
         let machine = &self.inner.machine;
         let unreadable = |e: io::Error| ConsensusError::Unreadable(e.to_string());
         let last = machine.applied().borrow().index.unwrap_or(0);
@@ -400,6 +447,18 @@ impl Consensus {
     pub async fn is_removed(&self) -> bool {
         let inner = Arc::clone(&self.inner);
         self.run(async move { inner.removal.check().await }).await.unwrap_or(false)
+    }
+
+    /// Returns whether the node `id` is a member, as far as this node knows. Sends no requests.
+    #[doc(hidden)]
+    pub fn has_member(&self, id: NodeId) -> bool {
+        self.inner.local().member(id).is_some()
+    }
+
+    /// Returns the nodes that have been removed, and not added again. Sends no requests.
+    #[doc(hidden)]
+    pub fn removed_members(&self) -> Vec<NodeId> {
+        self.inner.machine.removed.borrow().iter().copied().collect()
     }
 
     /// Returns the id of this node.
@@ -507,6 +566,8 @@ impl Consensus {
         self.inner.executor.run(future)
     }
 }
+
+const DECISION_POLL: Duration = Duration::from_millis(10);
 
 const SHUTTING_DOWN: &str = "the runtime is shutting down";
 

@@ -344,6 +344,16 @@ pub enum BootstrapError {
         /// Id of this node.
         node: NodeId,
     },
+    /// This node has been a member of a cluster before, and its data directory is new.
+    #[error(
+        "node {node} has been a member of a cluster before, but its data directory is new, so it \
+         would form a second, empty cluster. Start it with its earlier data directory, replace the \
+         node, or restore a backup. To begin anew without the old data, add --force"
+    )]
+    FormedBefore {
+        /// Id of this node.
+        node: NodeId,
+    },
     /// The cluster exists already, and this node is not a member.
     #[error("the cluster exists already, and node {node} is not a member: add it as a learner")]
     NotInCluster {

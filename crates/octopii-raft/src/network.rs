@@ -3,6 +3,7 @@
 pub(crate) mod append_order;
 mod commit_notice;
 mod comparisons;
+pub(crate) mod copy_guard;
 pub(crate) mod differences;
 pub(crate) mod failures;
 pub(crate) mod liveness;

@@ -77,7 +77,7 @@ pub(crate) fn is_rejection(status: &Status, code: Code, sentence: &str) -> bool 
 /// it.
 pub(crate) fn cause(error: &impl std::fmt::Display) -> String {
     let text = error.to_string();
-    match text.split_once("std::io::error::Error: ") {
+    match text.split_once("::io::error::Error: ") {
         Some((_, cause)) => cause.to_owned(),
         None => text,
     }

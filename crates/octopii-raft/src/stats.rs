@@ -67,6 +67,18 @@ pub struct MemberFaults {
     pub behind: Option<BTreeSet<NodeId>>,
 }
 
+/// What a node knows about its own history. Nodes exchange it in bincode, so further fields need a
+/// new method.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryFaults {
+    /// Whether it was started from a copy of its log, and has not caught up yet.
+    pub is_copy: bool,
+    /// Whether it has applied entries that a leader lacks.
+    pub has_lost_writes: bool,
+    /// Whether it differs from another member, and no majority has decided between them.
+    pub is_disputed: bool,
+}
+
 /// Stands in [`MemberFaults::dial_errors`], which commands of earlier releases print as it is.
 pub const STILL_STARTING: &str = "it is starting or stopping";
 
@@ -85,9 +97,9 @@ pub struct RevisionDifference {
 /// Returns the warning about a member in [`MemberFaults::reverted`].
 pub fn describe_reversion(member: NodeId) -> String {
     format!(
-        "node {member} has lost Raft log entries that it had acknowledged. It was started from a \
-         copy of its data, or its disk ignores fsync, and either can lose acknowledged writes: \
-         find the cause, and replace the node"
+        "node {member} has lost Raft log entries that it had acknowledged. Its disk was rolled \
+         back to a snapshot, or ignores fsync, and either can lose acknowledged writes: find the \
+         cause, and replace the node"
     )
 }
 

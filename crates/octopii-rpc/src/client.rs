@@ -130,7 +130,7 @@ impl Client {
 
     fn response_format(&self, encoding: Encoding, reader: Option<ReaderId>) -> BodyFormat {
         let reencode = self.declared.map(|types| types.response.reencode);
-        BodyFormat { encoding, reader, reencode, arguments: None }
+        BodyFormat { encoding, reader, reencode, arguments: None, is_request: false }
     }
 
     /// Calls `method` with a typed request and response, at an address or at one of several

@@ -23,8 +23,7 @@
 //! # Example
 //!
 //! The crate `octopii` sets up the endpoint and the server for a node. Without it, you need
-//! `octopii-transport`, and must call [`Router::with_reflection`] yourself. Otherwise nobody checks
-//! that caller and server have the same types.
+//! `octopii-transport`.
 //!
 //! ```
 //! use std::time::Duration;
@@ -56,8 +55,6 @@
 //!
 //!     let mut router = Router::new();
 //!     greeter::register(&mut router, Greeter);
-//!     // It describes the methods that are registered so far, so it comes last.
-//!     router.with_reflection();
 //!     let _server = Server::spawn(&there, StreamKind::Rpc, router, ServerOptions::default())?;
 //!
 //!     let rpc = Client::new(&here, StreamKind::Rpc);

@@ -119,8 +119,9 @@ fn map_errors(
 }
 
 impl Router {
-    /// Wraps every handler registered so far in a layer, for example for authorization, limits or
-    /// timing. The last layer is the outermost.
+    /// Wraps all of your handlers in a layer, for example for authorization, limits or timing. It
+    /// covers those that you register later too, but not the built-in methods that a node or a
+    /// server adds. The last layer is the outermost.
     ///
     /// Calls of every shape pass through the layer. Streams are still polled after the layer has
     /// returned the reply. The server clones the service for each call and waits until it is ready,
@@ -134,20 +135,20 @@ impl Router {
     /// instead, unless the handler has refused the call too.
     pub fn layer<L>(&mut self, layer: L) -> &mut Self
     where
-        L: Layer<HandlerService>,
+        L: Layer<HandlerService> + Send + 'static,
         L::Service: Service<Request, Response = Reply> + Clone + Send + 'static,
         <L::Service as Service<Request>>::Error: Into<Status>,
         <L::Service as Service<Request>>::Future: Send,
     {
-        for method in self.handlers() {
-            let service = layer.layer(HandlerService { handler: Arc::clone(method) });
-            *method = layered(service);
-        }
+        // A layer need not be `Sync`.
+        let layer = Mutex::new(layer);
+        let wrap = move |handler| layered(layer.lock().layer(HandlerService { handler }));
+        self.add_layer(Arc::new(wrap));
         self
     }
 
-    /// Runs `check` before every handler registered so far, as a [layer](Self::layer). It can
-    /// change the context, and its error refuses the call.
+    /// Runs `check` before each of your handlers, as a [layer](Self::layer). It can change the
+    /// context, and its error refuses the call. To leave a method public, test [`Context::method`].
     ///
     /// ```
     /// # use octopii_rpc::{Code, Router, Status};
@@ -162,7 +163,7 @@ impl Router {
         check: impl Fn(&mut Context) -> Result<(), Status> + Send + Sync + 'static,
     ) -> &mut Self {
         let check = Arc::new(move |request: &mut Request| check(&mut request.context));
-        self.layer(layer_fn(|inner| InterceptService { inner, check: check.clone() }))
+        self.layer(layer_fn(move |inner| InterceptService { inner, check: check.clone() }))
     }
 }
 

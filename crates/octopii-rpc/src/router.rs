@@ -17,6 +17,7 @@ use octopii_transport::{Right, Rights};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::codec::{ReencodeFn, reencode};
 use crate::reflection::{SCHEMA, TYPES, TypeProbes, brief_type_name};
 use crate::router::compute_score::ComputeScore;
 use crate::wire::body::{BodyFormat, MethodBodies};
@@ -24,6 +25,9 @@ use crate::{Body, Code, Context, Encoding, MethodInfo, Reply, Request, Requests,
 
 pub(crate) type ReplyFuture = Pin<Box<dyn Future<Output = Result<Reply, Status>> + Send>>;
 pub(crate) type Handler = Arc<dyn Fn(Request) -> ReplyFuture + Send + Sync>;
+
+/// Wraps a handler in a layer.
+pub(crate) type HandlerLayer = Arc<dyn Fn(Handler) -> Handler + Send + Sync>;
 
 /// Returns the class of work of a method. Client and server must use the same function.
 pub(crate) type MethodClassifier = fn(&str) -> WorkClass;
@@ -33,9 +37,9 @@ type RawHandler = Box<dyn Fn(Context, Bytes) -> ReplyFuture + Send + Sync>;
 /// Handlers by method name. Registering a name again replaces its handler.
 ///
 /// Typed handlers accept [`Bincode`](crate::Bincode) and [`Json`](crate::Json), and respond in the
-/// encoding of the request. With [reflection](Self::with_reflection), typed calls also carry the
-/// values that bincode cannot. A request that cannot be decoded fails with
-/// [`Code::InvalidArgument`], without a call to the handler.
+/// encoding of the request. Typed calls also carry the values that bincode cannot, and their types
+/// are [checked](Self::with_reflection). A request that cannot be decoded, or that would lose a
+/// field, fails with [`Code::InvalidArgument`], without a call to the handler.
 ///
 /// If the caller gives up or the deadline passes, the server drops the future of the handler, and
 /// the stream that it returned. If either of them panics, the call fails with [`Code::Internal`].
@@ -48,6 +52,10 @@ pub struct Router {
     methods: BTreeMap<String, RegisteredMethod>,
     required: BTreeMap<String, Right>,
     classifier: Option<MethodClassifier>,
+    /// From the innermost to the outermost.
+    layers: Vec<HandlerLayer>,
+    /// Whether reflection knows all methods.
+    pub(crate) is_reflected: bool,
 }
 
 #[derive(Clone)]
@@ -91,7 +99,7 @@ impl Router {
         handler: F,
     ) -> &mut Self
     where
-        Req: DeserializeOwned + Send + 'static,
+        Req: Serialize + DeserializeOwned + Send + 'static,
         Resp: Serialize + Send + 'static,
         F: Fn(Context, Req) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Resp, Status>> + Send + 'static,
@@ -109,7 +117,7 @@ impl Router {
         handler: F,
     ) -> &mut Self
     where
-        Req: DeserializeOwned + Send + 'static,
+        Req: Serialize + DeserializeOwned + Send + 'static,
         Resp: Serialize + Send + 'static,
         F: Fn(Context, Req) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<S, Status>> + Send + 'static,
@@ -132,7 +140,7 @@ impl Router {
         handler: F,
     ) -> &mut Self
     where
-        Req: DeserializeOwned + Send + 'static,
+        Req: Serialize + DeserializeOwned + Send + 'static,
         Resp: Serialize + Send + 'static,
         F: Fn(Context, Requests<Req>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Resp, Status>> + Send + 'static,
@@ -154,7 +162,7 @@ impl Router {
         handler: F,
     ) -> &mut Self
     where
-        Req: DeserializeOwned + Send + 'static,
+        Req: Serialize + DeserializeOwned + Send + 'static,
         Resp: Serialize + Send + 'static,
         F: Fn(Context, Requests<Req>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<S, Status>> + Send + 'static,
@@ -244,7 +252,14 @@ impl Router {
         Ok(())
     }
 
-    fn insert(&mut self, name: String, shape: Shape, handler: Handler) -> &mut RegisteredMethod {
+    fn insert(
+        &mut self,
+        name: String,
+        shape: Shape,
+        mut handler: Handler,
+    ) -> &mut RegisteredMethod {
+        handler = self.layers.iter().fold(handler, |inner, layer| layer(inner));
+        self.is_reflected &= name == TYPES;
         let info = MethodInfo {
             name: name.clone(),
             streams_requests: shape.streams_requests(),
@@ -280,7 +295,7 @@ impl Router {
         give: fn(&Arc<MethodBodies>, BodyFormat, Out) -> Result<Reply, Status>,
     ) -> &mut Self
     where
-        Req: DeserializeOwned,
+        Req: Serialize + DeserializeOwned,
         In: Send + 'static,
         Out: Send + 'static,
         F: Fn(Context, In) -> Fut + Send + Sync + 'static,
@@ -293,11 +308,10 @@ impl Router {
             Box::pin(async move {
                 let (handler, bodies) = &*shared;
                 let Context { encoding, reader, .. } = request.context;
-                let declared = bodies.declared.get();
-                let reencode = declared.map(|types| types.request.reencode);
-                let arguments = declared.filter(|_| !shape.streams_requests());
+                let reencode: Option<ReencodeFn> = Some(reencode::<Req>);
+                let arguments = bodies.declared.get().filter(|_| !shape.streams_requests());
                 let arguments = arguments.map(|types| types.arguments);
-                let format = BodyFormat { encoding, reader, reencode, arguments };
+                let format = BodyFormat { encoding, reader, reencode, arguments, is_request: true };
                 let (context, taken) = take(format, request).map_err(Status::declined)?;
                 context.announce_start()?;
                 give(bodies, format, handler(context, taken).await?)
@@ -313,8 +327,17 @@ impl Router {
         self.methods.get_mut(method).map(|method| &mut method.info)
     }
 
-    pub(crate) fn handlers(&mut self) -> impl Iterator<Item = &mut Handler> {
-        self.methods.values_mut().map(|method| &mut method.handler)
+    /// Leaves the methods that are registered from now on outside the layers, for those of a node.
+    #[doc(hidden)]
+    pub fn end_layers(&mut self) {
+        self.layers.clear();
+    }
+
+    pub(crate) fn add_layer(&mut self, layer: HandlerLayer) {
+        for method in self.methods.values_mut() {
+            method.handler = layer(Arc::clone(&method.handler));
+        }
+        self.layers.push(layer);
     }
 
     /// Returns the registered names, sorted.

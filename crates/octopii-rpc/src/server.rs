@@ -120,18 +120,17 @@ struct ServerShared {
 }
 
 impl Server {
-    /// Starts to answer calls on streams of `kind`.
-    ///
-    /// **Call [`Router::with_reflection`] first, after the last handler is registered.** Otherwise
-    /// the types of calls are not checked, and a caller with another version of a type can deliver
-    /// wrong values without any error: if two fields have changed places, "1 pays 2" arrives as "2
-    /// pays 1". A node of the crate `octopii` makes that call for you.
+    /// Starts to answer calls on streams of `kind`, with the [check of
+    /// types](Router::with_reflection).
     pub fn spawn(
         endpoint: &Endpoint,
         kind: StreamKind,
-        router: Router,
+        mut router: Router,
         options: ServerOptions,
     ) -> Result<Self, AcceptorTaken> {
+        if !router.is_reflected {
+            router.with_reflection();
+        }
         let acceptor = endpoint.acceptor(kind)?;
         let admission = Arc::new(AdmissionControl::new(&options, Arc::clone(endpoint.monitor())));
         let executor = endpoint.executor().clone();

@@ -98,7 +98,6 @@
 /// # let b = Endpoint::bind(&executor, &authority.issue(2)?, EndpointOptions::default())?;
 /// let mut router = Router::new();
 /// bank::register(&mut router, Ledger);
-/// # router.with_reflection();
 /// # let server = Server::spawn(&b, StreamKind::Rpc, router, ServerOptions::default())?;
 /// # let rpc = Client::new(&a, StreamKind::Rpc);
 ///

@@ -50,6 +50,8 @@ pub(crate) struct ConnectionState {
     pub(crate) peer: PeerIdentity,
     pub(crate) certificate: CertificateHash,
     rights: Rights,
+    /// Whether the peer has been removed from its cluster, and so has lost its rights.
+    pub(crate) is_removed: AtomicBool,
     /// The certificate of the handshake, or the one that the peer has renewed it with.
     pub(crate) latest: Mutex<PeerCertificate>,
     /// The latest identity that this node has shown, in the handshake or after a renewal.
@@ -138,6 +140,7 @@ impl Connection {
             peer: peer.peer(),
             certificate: peer.hash(),
             rights: peer.rights().clone(),
+            is_removed: AtomicBool::new(false),
             latest: Mutex::new(peer),
             shown: Mutex::new(Arc::clone(&own)),
             refused_proof: Mutex::default(),
@@ -404,7 +407,12 @@ impl Connection {
 
     /// Returns the rights of the peer, read from its certificate. The connection ends within a
     /// second of their end, unless the peer has renewed its certificate with the same rights.
+    ///
+    /// A member that has been removed from the cluster has only [`Right::Connect`](crate::Right).
     pub fn rights(&self) -> &Rights {
+        if self.state.is_removed.load(Ordering::Relaxed) {
+            return Rights::of_removed_member();
+        }
         &self.state.rights
     }
 

@@ -71,6 +71,12 @@ pub enum ConnectError {
     /// The text is not an address.
     #[error(transparent)]
     NotAnAddress(#[from] NotAnAddress),
+    /// The queue of received chunks has dropped this many of the peer's. The connection is intact.
+    #[error(
+        "{0} received chunks did not fit into the queue: take their files from the inbox, and \
+             call `recv_chunk_verified` more often, or raise chunk_queue"
+    )]
+    ChunksSkipped(u64),
     /// No answer in time.
     #[error("no answer from {0}: check that a node runs there, and that its firewall permits UDP \
              port {port}. If the node runs with --tcp, the firewall can permit TCP instead",

@@ -4,6 +4,7 @@ mod authority;
 mod certificate;
 mod check;
 mod error;
+pub(crate) mod generation;
 mod key;
 mod name_rules;
 mod names;

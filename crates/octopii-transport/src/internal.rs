@@ -7,6 +7,7 @@ pub use crate::bulk::fuzzing;
 pub use crate::bulk::{BulkRoute, MemoryLink};
 pub use crate::expiry::Expiry;
 pub use crate::identity::renewal::{check_server_renewal, expiry_of, expiry_of_chain, renewal_of};
+pub use crate::identity::revocation::split_revocations;
 pub use crate::join::{join_over, join_with_ticket_over};
 pub use crate::monitor::Traffic;
 pub use crate::monitor::bulk::{BulkTotals, BulkTraffic};

@@ -134,10 +134,11 @@ pub enum Error {
         /// Name of the topic.
         topic: String,
     },
-    /// The cursor was reset after it had returned these entries. Nothing changed.
+    /// The cursor was reset after it had returned these entries, or an earlier acknowledgement has
+    /// failed. Nothing changed.
     #[error(
-        "cursor {cursor:?} of topic {topic:?} was reset; discard your results for these entries, \
-         and read the next batch"
+        "cursor {cursor:?} of topic {topic:?} was reset, or an acknowledgement has failed; discard \
+         your results for its unacknowledged entries, and open it again"
     )]
     #[non_exhaustive]
     CursorReset {

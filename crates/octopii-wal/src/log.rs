@@ -243,6 +243,7 @@ impl WriteAheadLog {
     /// Like [`Topic::append`], this blocks only while the limit on pending bytes is reached. The
     /// ticket completes when the changes are durable.
     pub fn commit(&self, mut batch: Batch) -> Result<Ticket, Error> {
+        batch.acknowledging.iter_mut().for_each(|ack| ack.is_submitted = true);
         batch.check(&self.handle)?;
         self.handle.submit(&batch.space_request(), |state| batch.run(state))
     }

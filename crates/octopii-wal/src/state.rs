@@ -431,7 +431,7 @@ impl LogState {
         self.revert_removals();
         for topic in self.topics.values_mut() {
             topic.revert_to_written();
-            topic.revert_resets(self.written);
+            topic.revert_readers(self.written);
         }
         self.written = self.last;
         self.reset_budget(&mut waiters);

@@ -25,6 +25,6 @@ fn seconds(time: SystemTime) -> u64 {
 
 /// Returns the executor for the files of certificates and tokens. Its threads are never busy with
 /// the application's work.
-fn control_executor(endpoint: &Endpoint) -> Executor {
+pub(crate) fn control_executor(endpoint: &Endpoint) -> Executor {
     endpoint.executor().for_class(WorkClass::Control)
 }

@@ -6,4 +6,7 @@ pub(crate) mod leader;
 pub(crate) mod membership;
 
 pub(crate) mod backup;
+pub(crate) mod backup_file;
 mod identity;
+pub(crate) mod recovery;
+pub(crate) mod restore;

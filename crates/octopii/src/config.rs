@@ -6,6 +6,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 mod value;
+pub(crate) mod variables;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -65,8 +66,8 @@ pub struct Config {
     pub call_timeout: Duration,
     /// Maximum number of received chunks that wait for
     /// [`Peer::recv_chunk_verified`](crate::Peer::recv_chunk_verified). Beyond it, the peer with
-    /// the most chunks loses its oldest one. The file stays in the inbox, and the next call logs a
-    /// warning. Default: 1,024.
+    /// the most chunks loses its oldest one. The file stays in the inbox, and the next call for
+    /// that peer fails. Default: 1,024.
     pub chunk_queue: usize,
     /// Treatment of received files and directories whose name exists in the inbox. Default: keep
     /// both.

@@ -2,6 +2,7 @@
 
 pub(crate) mod identity_files;
 pub(crate) mod local_authority;
+pub(crate) mod membership_record;
 mod record;
 pub(crate) mod versioned;
 
@@ -259,6 +260,10 @@ impl CheckedDataDir {
 
     pub(crate) fn role(&self) -> PeerRole {
         self.identity.role()
+    }
+
+    pub(crate) fn identity(&self) -> &Identity {
+        &self.identity
     }
 
     /// Returns whether a node has taken part in consensus with this directory.

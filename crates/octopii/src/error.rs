@@ -70,6 +70,9 @@ pub enum StartError {
          node", .0.display()
     )]
     NoMemberData(PathBuf),
+    /// The node is the only initial member, and must not form a cluster.
+    #[error(transparent)]
+    Formation(octopii_raft::BootstrapError),
     /// The [advertised](crate::Settings::advertise) address does not name a machine.
     #[error(
         "other nodes cannot connect to {0}: advertise the host name or an IP address of this \
@@ -222,10 +225,10 @@ pub enum DataDirError {
         /// Error of the operating system.
         source: io::Error,
     },
-    /// A [restore](crate::raft::restore) into this directory was interrupted.
+    /// A [restore](crate::raft::restore) into this directory has failed, or was interrupted.
     #[error(
-        "the restore into {} was interrupted: repeat the restore. To start the node without the \
-         backup instead, remove state/backup.tmp from that directory",
+        "the restore into {} has failed or was interrupted: repeat the restore. To start the node \
+         without the backup instead, remove state/backup.tmp from that directory",
         .0.display()
     )]
     UnfinishedRestore(PathBuf),

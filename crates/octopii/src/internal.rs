@@ -24,10 +24,13 @@ pub use octopii_vfs::{FileKind, write_file_durable};
 
 pub use crate::certificates::renewal::follow_renewals;
 pub use crate::client::{deny_if_revoked, has_ipv6};
-pub use crate::cluster::backup::restored_mark;
+#[cfg(feature = "fuzzing")]
+pub use crate::cluster::backup_file::parse_backup;
+pub use crate::cluster::restore::{restored_mark, unrestored_versions};
 pub use crate::config::load::load_file_alone;
 #[cfg(feature = "fuzzing")]
 pub use crate::config::parse_values;
+pub use crate::config::variables::{Misspelling, find_misspelt_variable};
 pub use crate::data_dir::identity_files::read_external;
 #[cfg(feature = "fuzzing")]
 pub use crate::fetch::fuzzing;
@@ -47,3 +50,4 @@ pub mod direct {
 
     pub use crate::release::direct::{History, RollbackTarget, Sender, finish_switch, serve};
 }
+pub use octopii_transport::internal::split_revocations;

@@ -18,6 +18,7 @@
 mod delete;
 mod holder;
 mod lease;
+mod lease_time;
 mod list;
 mod lock;
 mod lock_queue;

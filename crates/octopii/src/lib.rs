@@ -112,6 +112,7 @@ pub mod metrics;
 pub mod release;
 mod released_text;
 mod replicated;
+mod restored;
 mod runtime;
 mod service;
 mod temporary;
@@ -194,10 +195,13 @@ pub mod raft {
         Status as ConsensusStatus, Survivor, UnreachableMember,
     };
 
-    pub use crate::cluster::backup::{
-        Backup, Recovery, RestoreError, restore, restored_http_tokens,
-    };
+    pub use crate::cluster::backup::{Backup, BackupOptions};
     pub use crate::cluster::leader::LeaderChanges;
+    pub use crate::cluster::recovery::Recovery;
+    pub use crate::cluster::restore::{
+        RestoreError, RestoreOptions, restore, restore_with, restored_http_tokens,
+    };
+    pub use crate::release::backup::SavedReleases;
     pub use crate::replicated::{Migration, Replica, ReplicaBuilder, Replicated};
     pub use crate::service::{Member, MembershipChange, NodeStatus};
 

@@ -20,7 +20,7 @@ pub(crate) fn class_of(method: &str) -> WorkClass {
 
         pull::PULL | pull::PULL_CHANGING | message::FETCH | message::LIST => WorkClass::Fetch,
         streams::LIST | streams::LIST_FIRST => WorkClass::Fetch,
-        streams::BACKUP | streams::BACKUP_DIVERGED => WorkClass::Fetch,
+        streams::BACKUP | streams::BACKUP_DOUBTFUL | protocol::ARCHIVE => WorkClass::Fetch,
 
         protocol::EXAMINE | protocol::UPDATE | protocol::WORK | protocol::ROOM => {
             WorkClass::Release
@@ -33,8 +33,9 @@ pub(crate) fn class_of(method: &str) -> WorkClass {
         service::INCARNATIONS | service::MEMBER | service::SURVEY => WorkClass::Control,
         service::QUORUM | service::CHECK_COMMIT | service::FORCE_REMOVAL => WorkClass::Control,
         health::HEALTH | health::FAULTS | health::MEMBER_FAULTS => WorkClass::Control,
-        issuing::RENEW | rotation::ROTATE => WorkClass::Control,
-        revocation::REVOKE | revocation::LIST_REVOKED => WorkClass::Control,
+        health::HISTORY_FAULTS => WorkClass::Control,
+        issuing::RENEW | issuing::RETIRE | rotation::ROTATE => WorkClass::Control,
+        revocation::REVOKE | revocation::LIST_REVOKED | revocation::SIGNED => WorkClass::Control,
         http_tokens::CREATE | http_tokens::LIST | http_tokens::REVOKE => WorkClass::Control,
         _ if issuing::ADMINISTRATION.contains(&method) => WorkClass::Control,
 

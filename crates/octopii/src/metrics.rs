@@ -229,6 +229,7 @@ impl OctopiiNode {
             _ if consensus.is_diverged() => return Err(NotReady::Diverged),
             _ => {}
         }
+        consensus.check_trusted().map_err(|doubt| NotReady::ReadFailed(doubt.to_string()))?;
         if let Some(listed) = self.unreachable_member_address() {
             return Err(NotReady::Unreachable(listed));
         }

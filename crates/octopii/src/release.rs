@@ -25,6 +25,7 @@
 // fetched and checked. An *order* is a put, use or undo that sets one of them, or that begins or
 // ends a rollout. `follow/run.rs` has the steps of a switch.
 
+pub(crate) mod backup;
 mod compat;
 mod copies;
 mod delay;

@@ -22,7 +22,9 @@ use octopii_rpc::{
     Advice, Bincode, Client as RpcClient, ClientOptions, Code, Codec, Context, Status, StreamKind,
 };
 use octopii_transport::internal::{WorkClass, claims_revocation};
-use octopii_transport::{Address, ConnectError, Connection, Endpoint, NodeId, PeerRole, Right};
+use octopii_transport::{
+    Address, ConnectError, Connection, Endpoint, NodeId, PeerIdentity, PeerRole, Right,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -165,6 +167,22 @@ pub enum MembershipChange {
     AddCaller,
 }
 
+impl MembershipChange {
+    /// Returns whether this is a step with which the node `caller` joins. It need not be a member
+    /// for that.
+    fn admits(&self, caller: &PeerIdentity) -> bool {
+        let is_own = match *self {
+            Self::AddCaller => true,
+            Self::Add { id, .. }
+            | Self::Promote { id }
+            | Self::Move { id, .. }
+            | Self::Replace { new: id, .. } => id == caller.node_id,
+            Self::Remove { .. } | Self::TransferLeader { .. } => false,
+        };
+        is_own && caller.role == PeerRole::Member
+    }
+}
+
 type RawHandler = fn(&StoreCaller, Bytes) -> BoxFuture<'_, Result<Bytes, Status>>;
 
 pub(crate) fn register(
@@ -262,7 +280,9 @@ fn register_membership(router: &mut BuiltinRouter, endpoint: &Endpoint, consensu
         Right::Unlimited,
         &state,
         async |(consensus, endpoint), context, change: MembershipChange| {
-            require_administrator(&context)?;
+            if !change.admits(&context.peer) {
+                require_administrator(&context, Some(&consensus))?;
+            }
             match change {
                 MembershipChange::Add { id, addr } => consensus.add_learner(id, addr).await,
                 MembershipChange::Promote { id } => consensus.promote_learner(id).await,
@@ -288,7 +308,7 @@ fn register_membership(router: &mut BuiltinRouter, endpoint: &Endpoint, consensu
         Right::Unlimited,
         consensus,
         async |consensus, context, (id, successor): (NodeId, Option<NodeId>)| {
-            require_administrator(&context)?;
+            require_administrator(&context, Some(&consensus))?;
             consensus.force_removal(id, successor).await.map_err(change_status)
         },
     );
@@ -329,12 +349,24 @@ async fn add_caller(
     })
 }
 
-/// Permits only members and operators. Clients must not administer the cluster.
-pub(crate) fn require_administrator(context: &Context) -> Result<(), Status> {
-    if context.peer.role.may_administer() {
-        return Ok(());
-    }
-    let message = "this identity has the role client, but administration requires the role operator (`octopii cluster issue --role operator`)";
+/// Permits only operators, and the members of the cluster of this node. The role `member` alone
+/// does not suffice, because every receiver of files has it.
+pub(crate) fn require_administrator(
+    context: &Context,
+    consensus: Option<&Consensus>,
+) -> Result<(), Status> {
+    let who = match context.peer.role {
+        PeerRole::Operator => return Ok(()),
+        PeerRole::Member if consensus.is_some_and(|it| it.has_member(context.peer.node_id)) => {
+            return Ok(());
+        }
+        PeerRole::Member => format!("node {} is not a member of the cluster", context.peer.node_id),
+        role => format!("this identity has the role {role}"),
+    };
+    let message = format!(
+        "{who}, but administration requires the role operator (`octopii cluster issue --role \
+         operator`)"
+    );
     Err(Status::new(Code::PermissionDenied, message))
 }
 

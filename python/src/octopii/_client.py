@@ -1,6 +1,7 @@
 """The client of a cluster, and calls."""
 
 import functools
+import ipaddress
 import json
 import os
 import ssl
@@ -37,7 +38,8 @@ class Client:
 
     A request tries the nodes in turn for `timeout` seconds, at most 240. `ca_file` replaces the
     system's certificate authorities. `transport` replaces the connections, such as for a proxy.
-    Without it, each address of a name counts as a node.
+    Without it, each address of a name counts as a node. An `http://` URL must name loopback, unless
+    `allow_clear_text` permits the token to cross the network unencrypted.
 
     A client cannot be pickled. After a fork, leases and locks stay with the parent, and using them
     in the child raises `LeaseLost`. The child also cannot use a streaming call that the parent has
@@ -52,10 +54,16 @@ class Client:
         timeout: float = 30,
         ca_file: str | os.PathLike[str] | None = None,
         transport: httpx.BaseTransport | None = None,
+        allow_clear_text: bool = False,
     ) -> None:
         urls = [_checked(url) for url in ([nodes] if isinstance(nodes, str) else nodes)]
         if not urls:
             raise ValueError("specify at least one node, such as http://127.0.0.1:4780")
+        if not allow_clear_text and (exposed := next(filter(_is_clear_text, urls), None)):
+            raise ValueError(
+                f"{exposed} would send the token over the network in clear text: use https://, "
+                "or pass allow_clear_text=True for a proxy on a network that you trust"
+            )
         if not 0 < timeout <= MAX_TIMEOUT:
             raise ValueError(f"timeout must be above 0 and at most {MAX_TIMEOUT:g} seconds")
         if ca_file is not None and transport is not None:
@@ -162,6 +170,15 @@ class Client:
 def _methods_of(found: Any) -> list[Method]:
     names = [field.name for field in fields(Method)]
     return [Method(*(method[name] for name in names)) for method in found["methods"]]
+
+
+def _is_clear_text(node: str) -> bool:
+    url = httpx.URL(node)
+    try:
+        is_local = ipaddress.ip_address(url.host).is_loopback
+    except ValueError:
+        is_local = url.host == "localhost"
+    return url.scheme == "http" and not is_local
 
 
 def _checked(node: str) -> str:

@@ -64,9 +64,12 @@ class Store:
 
         Raises `ConditionFailed` unless `if_revision` is the key's last change, or 0 for a new key.
         """
-        path, query = f"kv/{segment(key)}", {"lease": lease_id(lease), "if_revision": if_revision}
-        body = to_bytes(value)
-        return self._nodes.ask("PUT", path, Repeat.WITH_KEY, _revision_of, query=query, body=body)
+        path, body = f"kv/{segment(key)}", to_bytes(value)
+        query = {"lease": lease_id(lease), "if_revision": if_revision}
+        headers = None if body else {"Allow-Empty": "true"}
+        return self._nodes.ask(
+            "PUT", path, Repeat.WITH_KEY, _revision_of, query=query, headers=headers, body=body
+        )
 
     def delete(self, key: Data, *, if_revision: int | None = None) -> bool:
         """Removes a key, and returns whether it existed."""
@@ -74,11 +77,17 @@ class Store:
         return self._nodes.ask("DELETE", path, Repeat.WITH_KEY, _deleted_of, query=query) > 0
 
     def delete_prefix(self, prefix: Data) -> int:
-        """Removes the keys with a prefix, and returns their number. An empty prefix logs a warning.
+        """Removes the keys with a prefix, which must not be empty. Returns their number.
 
         Keys that do not fit into one transaction are removed in steps, without failover.
         """
-        query = {"prefix": prefix_to_delete(prefix)}
+        return self._delete_keys({"prefix": prefix_to_delete(prefix)})
+
+    def delete_all(self) -> int:
+        """Removes every key of the store, like `delete_prefix`."""
+        return self._delete_keys({"all": b"true"})
+
+    def _delete_keys(self, query: dict[str, bytes]) -> int:
         try:
             return self._nodes.ask("DELETE", "kv", Repeat.WITH_KEY, _deleted_of, query=query)
         except Error as error:
@@ -116,9 +125,10 @@ class Store:
     ) -> AbstractContextManager[Lock]:
         """Holds a lock during a `with` block, with a lease of its own. It is not reentrant.
 
-        Raises `LockHeld` after `wait` seconds. By default, it waits without a limit, also through
-        outages. Setting `cancel` stops the wait with an `Error` that has the code `cancelled`.
-        Closing the client does the same. The event has no effect once the block has begun.
+        Raises `LockHeld` after `wait` seconds. By default, it raises `Unavailable` if the cluster
+        does not answer at first, and otherwise waits without a limit, also through outages. Setting
+        `cancel` stops the wait with an `Error` that has the code `cancelled`. Closing the client
+        does the same. The event has no effect once the block has begun.
         """
         return locked(self._nodes, name, ttl, wait, cancel or threading.Event())
 

@@ -1,11 +1,10 @@
 """Transactions."""
 
 import json
-import warnings
 from dataclasses import dataclass
 from typing import Any
 
-from ._lease import LOG, lease_id
+from ._lease import lease_id
 from ._nodes import Nodes, Repeat
 from ._values import Data, Entry, encode, entry_of, to_bytes
 
@@ -13,7 +12,7 @@ from ._values import Data, Entry, encode, entry_of, to_bytes
 def prefix_to_delete(prefix: Data) -> bytes:
     """An empty prefix often comes from a variable that is not set."""
     if not (found := to_bytes(prefix)):
-        LOG.warning("the prefix is empty, so the deletion covers all keys")
+        raise ValueError("the prefix is empty: name one, or call `delete_all` to remove every key")
     return found
 
 
@@ -29,15 +28,7 @@ class Committed:
     """The result of each `get` that has run."""
 
     def __bool__(self) -> bool:
-        """Always true, which programs may rely on. Warns if the transaction has failed."""
-        if not self.succeeded:
-            warnings.warn(
-                "a condition of this transaction has failed, but its result is always true: "
-                "test `.succeeded` instead",
-                RuntimeWarning,
-                stacklevel=2,
-            )
-        return True
+        return self.succeeded
 
 
 class Transaction:
@@ -67,9 +58,13 @@ class Transaction:
         return self._add(self._branch, {"delete": {"key": encode(key)}})
 
     def delete_prefix(self, prefix: Data) -> "Transaction":
-        """Removes all keys with a prefix. The empty prefix logs a warning."""
+        """Removes all keys with a prefix, which must not be empty."""
         encoded = encode(prefix_to_delete(prefix))
         return self._add(self._branch, {"delete_prefix": {"prefix": encoded}})
+
+    def delete_all(self) -> "Transaction":
+        """Removes every key of the store."""
+        return self._add(self._branch, {"delete_all": {}})
 
     def get(self, key: Data) -> "Transaction":
         """Reads a key into `Committed.entries`."""

@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 use octopii_bench::Outcome;
 use octopii_bench::report::{Subject, in_turn, median, ratios};
 use rand::rngs::SmallRng;
-use rand::{RngExt, Rng, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use crate::hosts::Link;
 use crate::workload::file_tools::servers::{Cost, Servers, Tool};

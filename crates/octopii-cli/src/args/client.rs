@@ -29,7 +29,7 @@ pub(crate) enum KvCommand {
     Put {
         key: OsString,
         /// The value to store. If you give neither VALUE nor --file, the value is read from
-        /// standard input
+        /// standard input. Only VALUE can be empty
         value: Option<OsString>,
         /// Read the value from this file
         #[arg(long, value_name = "PATH", conflicts_with = "value")]
@@ -49,7 +49,7 @@ pub(crate) enum KvCommand {
         /// than about 4 MiB. A larger removal is split into several steps
         #[arg(long)]
         prefix: bool,
-        /// Do not ask for confirmation if the prefix is empty, which removes every key in the store
+        /// Accept an empty prefix, which removes every key in the store
         #[arg(long, requires = "prefix")]
         yes: bool,
     },

@@ -172,15 +172,22 @@ pub(crate) enum ClusterCommand {
         #[arg(value_parser = parse::peer)]
         addr: Address,
     },
-    /// Save a consistent snapshot of the cluster's data, such as the key-value store, while the
-    /// cluster keeps running
+    /// Save a consistent snapshot of the cluster's data, with the revocations and the files of the
+    /// releases, while the cluster keeps running
     Backup {
         /// New file for the backup (mode 0600), or `-` for standard output
         file: PathBuf,
-        /// Also back up the versions that were published with `octopii release put`, into this
-        /// directory. Later backups into the same directory copy only new versions
+        /// Put the files of the releases into this directory instead of the backup. Later backups
+        /// into the same directory copy only new versions
         #[arg(long, value_name = "DIR")]
         releases: Option<PathBuf>,
+        /// Leave the files of the releases out
+        #[arg(long, conflicts_with = "releases")]
+        no_releases: bool,
+        /// Accept that no member has some version of a release. If the only --node has diverged, or
+        /// differs from another member, save its state anyway
+        #[arg(long)]
+        force: bool,
     },
     /// Restore a backup into a new data directory. To start the restored cluster, run `octopii
     /// node` with that directory, and with the node itself as the only --member
@@ -190,9 +197,16 @@ pub(crate) enum ClusterCommand {
         /// New data directory for the node
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
+        /// Take the files of the releases from this directory of
+        /// `octopii cluster backup --releases`
+        #[arg(long, value_name = "DIR")]
+        releases: Option<PathBuf>,
+        /// Accept the backup of a node that had diverged, or differed from another member
+        #[arg(long)]
+        force: bool,
     },
     /// If a majority of the voters is lost for good, turn a surviving node into a single-node
-    /// cluster. Stop that node first
+    /// cluster. Stop that node first. The command refuses while the other members have a quorum
     Recover {
         /// Data directory of the surviving node
         #[arg(long, value_name = "DIR")]
@@ -205,6 +219,10 @@ pub(crate) enum ClusterCommand {
         /// reached this node
         #[arg(long)]
         yes: bool,
+        /// Do not ask the other members, and accept a node that has diverged, or differs from
+        /// another member
+        #[arg(long)]
+        force: bool,
     },
     /// Transfer leadership to another voter, which must be healthy
     TransferLeader {

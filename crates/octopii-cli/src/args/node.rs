@@ -61,9 +61,8 @@ pub(crate) struct NodeArgs {
     /// Configuration file (TOML); command-line options take precedence
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Data directory of the node. Never start a node from a backup or other copy of its data
-    /// directory: the cluster could lose acknowledged writes. If the directory is lost, start a new
-    /// node with --join and `--replace OLD_ID`
+    /// Data directory of the node. If the directory is lost, start a new node with --join and
+    /// `--replace OLD_ID`
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// UDP address to listen on. `[::]:PORT` covers IPv6 and IPv4, or only IPv4 on a machine
@@ -113,6 +112,9 @@ pub(crate) struct NodeArgs {
     /// cluster
     #[arg(long)]
     pub(crate) no_form: bool,
+    /// Form a new, empty cluster, although this identity has been a member of a cluster before
+    #[arg(long, conflicts_with = "no_form")]
+    pub(crate) force: bool,
     /// Take the shared authority of the local nodes from this directory
     #[arg(long, value_name = "DIR", hide = true)]
     pub(crate) authority_dir: Option<PathBuf>,

@@ -13,9 +13,22 @@ use crate::output::{Output, escape_lines, log};
 
 /// Parses the arguments of this process, or exits. Records the typed options for printed commands.
 pub(crate) fn parse_or_exit() -> Args {
+    // clap would blame an option that nobody has typed.
+    let has_option =
+        std::env::args_os().any(|arg| arg.as_encoded_bytes().starts_with(b"--identity"));
+    let is_identity_empty = std::env::var_os("OCTOPII_IDENTITY").is_some_and(|it| it.is_empty());
+    let explain = |error: clap::Error| {
+        let is_blamed = error
+            .get(ContextKind::InvalidArg)
+            .is_some_and(|arg| arg.to_string().starts_with("--identity"));
+        if is_blamed && is_identity_empty && !has_option {
+            exit_with_usage_error("OCTOPII_IDENTITY is empty: set it to a file, or unset it");
+        }
+        without_help(error)
+    };
+
     let mut command = Args::command();
-    let matches =
-        command.try_get_matches_from_mut(std::env::args_os()).unwrap_or_else(without_help);
+    let matches = command.try_get_matches_from_mut(std::env::args_os()).unwrap_or_else(explain);
     TYPED.get_or_init(|| typed_options(&command, &matches));
     Args::from_arg_matches(&matches).unwrap_or_else(|e| exit(e))
 }

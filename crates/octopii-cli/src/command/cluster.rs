@@ -3,6 +3,7 @@
 mod backup;
 mod leadership;
 mod removal;
+mod restore;
 mod rotation;
 mod status;
 
@@ -10,14 +11,16 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use octopii::identity::{
-    ClusterAuthority, IssuedSummary, PeerRole, RevocationSubject, RevokeRequest, Rights,
+    CertificateHash, ClusterAuthority, IssuedSummary, PeerRole, RevocationSubject, RevokeRequest,
+    Rights,
 };
-use octopii::raft::MembershipChange;
+use octopii::raft::{BackupOptions, MembershipChange};
 use octopii::transfer::display_path;
 use octopii::vfs::{RealVfs, create_file_durable};
 use octopii::{Client, NodeId};
 use serde_json::json;
 
+use self::backup::BackupJob;
 use crate::args::{ClusterCommand, Targeted};
 use crate::context::CommandContext;
 use crate::exit::{Failure, one_line};
@@ -33,6 +36,7 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     let output = cx.output;
     let timeout = args.target.timeout;
+    let identity = args.target.identity.clone();
     let mut client = || args.target.client(cx);
     let change = match args.command {
         ClusterCommand::Status { wait, may_stop } => {
@@ -43,8 +47,7 @@ pub(crate) async fn run(
             return rotation::rotate(&client()?, output, issuer, &member).await;
         }
         ClusterCommand::Revoke { id, certificate, authority, yes, at_receivers } => {
-            let subject =
-                certificate.map(RevocationSubject::Certificate).or(id.map(RevocationSubject::Node));
+            let subject = certificate.map(Revoked::Certificate).or(id.map(Revoked::Node));
             let subject = subject.ok_or_else(|| Failure::failed("name the node to revoke"))?;
             let request = revoke_request(subject, authority.as_deref())?;
             let client = client()?;
@@ -69,14 +72,28 @@ pub(crate) async fn run(
                 &out,
             );
         }
-        ClusterCommand::Backup { file, releases } => {
-            return backup::save(&client()?, output, &file, releases.as_deref()).await;
+        ClusterCommand::Backup { file, releases, no_releases, force } => {
+            let mut options = BackupOptions::default();
+            if no_releases || releases.is_some() {
+                options = options.without_releases();
+            }
+            if force {
+                options = options.force();
+            }
+            let job = BackupJob {
+                client: &client()?,
+                options,
+                releases: releases.as_deref(),
+                is_forced: force,
+            };
+            return job.save(output, &file).await;
         }
-        ClusterCommand::Restore { file, data_dir } => {
-            return backup::restore(output, &file, &data_dir);
+        ClusterCommand::Restore { file, data_dir, releases, force } => {
+            return restore::restore(output, &file, &data_dir, releases, force);
         }
-        ClusterCommand::Recover { data_dir, releases_dir, yes } => {
-            return backup::recover(output, &data_dir, releases_dir.as_deref(), yes);
+        ClusterCommand::Recover { data_dir, releases_dir, yes, force } => {
+            let recovery = restore::open_recovery(&data_dir, identity.as_deref(), force)?;
+            return restore::recover(output, recovery, releases_dir.as_deref(), yes);
         }
         ClusterCommand::Add { id, addr } => MembershipChange::Add { id, addr },
         ClusterCommand::Promote { id } => MembershipChange::Promote { id },
@@ -177,7 +194,9 @@ fn replace_authority(output: Output, authority: &Path, out: &Path) -> Result<(),
          octopii-authority-2-transition.pem. A client's old identity stops working in the second \
          round.\n\
          The operator's old identity stops working too: from the second round on, use --identity \
-         octopii-operator-new.pem",
+         octopii-operator-new.pem\n\
+         After the third round, replace every copy of the old authority with \
+         octopii-authority-3-final.pem",
     );
     Ok(())
 }
@@ -186,20 +205,26 @@ fn replace_authority(output: Output, authority: &Path, out: &Path) -> Result<(),
 /// commands.
 const OPERATOR: NodeId = 1 << 61;
 
-fn revoke_request(
-    subject: RevocationSubject,
-    authority: Option<&Path>,
-) -> Result<RevokeRequest, Failure> {
+/// What `cluster revoke` names.
+#[derive(Clone, Copy)]
+enum Revoked {
+    Node(NodeId),
+    Certificate(CertificateHash),
+}
+
+fn revoke_request(subject: Revoked, authority: Option<&Path>) -> Result<RevokeRequest, Failure> {
     Ok(match (authority, subject) {
         (Some(path), _) => {
             let now = unix_seconds(SystemTime::now());
+            let subject = match subject {
+                Revoked::Node(id) => RevocationSubject::Node(id),
+                Revoked::Certificate(hash) => RevocationSubject::Certificate(hash),
+            };
             let revocation = read_authority(path)?.revoke(subject, now).map_err(Failure::failed)?;
             RevokeRequest::Signed(revocation.to_bytes().to_vec())
         }
-        (None, RevocationSubject::Node(id)) => RevokeRequest::Node(id),
-        (None, RevocationSubject::Certificate(hash)) => {
-            RevokeRequest::Certificate(hash.to_string())
-        }
+        (None, Revoked::Node(id)) => RevokeRequest::Node(id),
+        (None, Revoked::Certificate(hash)) => RevokeRequest::Certificate(hash.to_string()),
     })
 }
 
@@ -207,14 +232,14 @@ fn revoke_request(
 /// theft, it can still be right.
 async fn confirm_for_member(
     client: &Client,
-    subject: RevocationSubject,
+    subject: Revoked,
     is_confirmed: bool,
 ) -> Result<(), Failure> {
     let cluster = ClusterStatus::query(client).await?;
     let (verdict, reports) = cluster.judge(client).await;
     let id = match subject {
-        RevocationSubject::Node(id) => Some(id),
-        RevocationSubject::Certificate(hash) => {
+        Revoked::Node(id) => Some(id),
+        Revoked::Certificate(hash) => {
             reports.iter().find(|it| it.certificate == hash.to_string()).map(|it| it.node_id)
         }
     };
@@ -247,13 +272,13 @@ async fn confirm_for_member(
 async fn revoke(
     client: &Client,
     output: Output,
-    subject: RevocationSubject,
+    subject: Revoked,
     request: &RevokeRequest,
 ) -> Result<(), Failure> {
     client.revoke(request).await?;
     let others = match subject {
-        RevocationSubject::Certificate(hash) => other_certificates(client, &hash.to_string()).await,
-        RevocationSubject::Node(_) => None,
+        Revoked::Certificate(hash) => other_certificates(client, &hash.to_string()).await,
+        Revoked::Node(_) => None,
     };
     let still_valid =
         others.as_ref().map(|(id, others)| json!({ "node": id, "certificates": others }));
@@ -270,7 +295,7 @@ async fn revoke(
                     .typed(|name| matches!(name, "node" | "identity" | "authority"))
             ));
         }
-        (None, RevocationSubject::Certificate(_)) => {
+        (None, Revoked::Certificate(_)) => {
             output.line(
                 "no issuing node has a record of this certificate, so it is unknown whether its \
                  owner has other valid certificates",

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::args::{HttpTokenCommand, Targeted};
 use crate::context::CommandContext;
 use crate::exit::Failure;
-use crate::output::{CommandLine, display_name, relative_time};
+use crate::output::{CommandLine, display_name, make_stdout_private, relative_time};
 
 pub(crate) async fn run(
     cx: &mut CommandContext,
@@ -31,6 +31,7 @@ pub(crate) async fn run(
             request.is_operator = role == PeerRole::Operator;
             request.prefixes = prefixes.into_iter().map(OsStringExt::into_vec).collect();
             request.releases = releases;
+            make_stdout_private()?;
             let (secret, token) = client.create_http_token(&request).await?;
             let mut object = describe(&token);
             object["token"] = secret.clone().into();

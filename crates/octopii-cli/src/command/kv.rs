@@ -45,7 +45,7 @@ pub(crate) async fn run(cx: &mut CommandContext, args: Targeted<KvCommand>) -> R
             format!("no such key: {}", display_name(key.as_bytes())),
         )
     };
-    warn_of_empty_name(&args.command);
+    refuse_empty_name(&args.command)?;
     let keeps_running = matches!(
         args.command,
         KvCommand::Watch { .. } | KvCommand::Lock { .. } | KvCommand::Hold { .. }
@@ -147,16 +147,16 @@ pub(crate) async fn run(cx: &mut CommandContext, args: Targeted<KvCommand>) -> R
     Ok(())
 }
 
-fn warn_of_empty_name(command: &KvCommand) {
+fn refuse_empty_name(command: &KvCommand) -> Result<(), Failure> {
     let is_empty = match command {
         KvCommand::Put { key, .. } | KvCommand::Hold { key, .. } => key.is_empty(),
         KvCommand::Lock { name, .. } => name.is_empty(),
         _ => false,
     };
     if is_empty {
-        tracing::warn!(target: ADVICE, "the key or lock name is empty: check for an unset shell \
-            variable");
+        return Err(Failure::failed("the key or lock name is empty: check for an unset variable"));
     }
+    Ok(())
 }
 
 /// Prints the changes of `count` revisions, from the revision `from` or from now on.
@@ -222,6 +222,12 @@ fn read_value(file: Option<&Path>) -> Result<Vec<u8>, Failure> {
     let source = file.unwrap_or(Path::new("standard input")).display();
     let value = read_limited(file, MAX_VALUE)
         .map_err(|e| Failure::failed(format!("cannot read {source}: {e}")))?;
+    // A program that has failed leaves an empty pipe or file, and a missing argument looks alike.
+    if value.is_empty() {
+        return Err(Failure::failed(format!(
+            "{source} is empty, so the key was not set: for an empty value, give the argument ''"
+        )));
+    }
     if value.len() > MAX_VALUE {
         return Err(Failure::failed(format!(
             "{source} is too large for a value: copy it with `octopii send`"

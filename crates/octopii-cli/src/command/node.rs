@@ -32,7 +32,7 @@ const MEMBERSHIP_POLL: Duration = Duration::from_millis(200);
 const CLOSING_TIME: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), Failure> {
-    let NodeArgs { until_eof, replace, no_add, .. } = args;
+    let NodeArgs { until_eof, replace, no_add, force, .. } = args;
     let has_join = args.join.is_some();
     let output = cx.output;
     let (config, settings) = config(args)?;
@@ -64,6 +64,7 @@ pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), F
     let builder = OctopiiNode::builder(config.clone())
         .settings(settings)
         .receive(octopii::transfer::INBOX, policy);
+    let builder = if force { builder.form_again() } else { builder };
     if stop.guard("", pin!(cx.open_port_early(&http))).await.is_err() {
         return Ok(());
     }

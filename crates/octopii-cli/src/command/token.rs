@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::args::{Targeted, TokenCommand};
 use crate::context::CommandContext;
 use crate::exit::Failure;
-use crate::output::{CommandLine, relative_time, unix_seconds, with_rights};
+use crate::output::{CommandLine, make_stdout_private, relative_time, unix_seconds, with_rights};
 
 pub(crate) async fn run(
     cx: &mut CommandContext,
@@ -23,6 +23,7 @@ pub(crate) async fn run(
                 node_id: id,
                 addresses,
             };
+            make_stdout_private()?;
             let token = client.create_token_with(&request, &rights).await?;
             if let Some(id) = id {
                 // The issuing node has checked the id, but `cluster issue` will not ask it.

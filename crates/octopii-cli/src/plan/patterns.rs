@@ -479,7 +479,7 @@ mod tests {
                 for argument in [home.path(), &shop, &top] {
                     let inside = patterns.inside(argument, false).unwrap();
                     let matches = |path: &Path| {
-                        path != "" && inside.matches(path, argument.join(path).is_dir())
+                        !path.is_empty() && inside.matches(path, argument.join(path).is_dir())
                     };
                     let is_left_out = patterns.excludes(argument, false)
                         || file.strip_prefix(argument).unwrap().ancestors().any(matches);

@@ -211,7 +211,7 @@ impl Plan<PullContent> {
         // The match replaces as many names of the typed pattern as it has itself.
         let mut hosts = hosts.clone();
         let dir = match hosts.paths[0].path.ancestors().nth(below.split('/').count()) {
-            Some(dir) if dir != "" => dir,
+            Some(dir) if !dir.is_empty() => dir,
             _ => Path::new("."),
         };
         hosts.paths[0].path = dir.join(decode_name(below));

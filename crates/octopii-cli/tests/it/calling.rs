@@ -16,7 +16,7 @@ fn methods_are_listed_and_called_in_json() {
     assert!(listed.contains(">, voter: bool, matched?: u64}\n"), "{listed}");
     assert!(listed.contains("octopii.echo(bytes) -> bytes  [bytes only]"), "{listed}");
     assert!(listed.contains("Returns the state of this node"), "{listed}");
-    let some = succeeded(&home.run(&["call", "--list", &address, "octopii.s", "--json"]));
+    let some = succeeded(&home.run(&["call", "--list", &address, "octopii.st", "--json"]));
     let one: Value = serde_json::from_str(&some).unwrap();
     assert_eq!((&one["name"], &one["json"]), (&Value::from("octopii.status"), &Value::from(true)));
     assert_eq!(one["json_signature"], "octopii.status() -> NodeStatus");

@@ -113,7 +113,7 @@ fn an_operator_uses_a_certificate_of_the_company() {
     let get = run_with_variables(&home, &["kv", "get", "colour", "--node", &node.addr]);
     assert_eq!(succeeded(&get).trim(), "blue");
 
-    fs::write(home.path().join("empty.toml"), "").unwrap();
+    fs::write(home.path().join("empty.toml"), "bind = '127.0.0.1:0'").unwrap();
     failed(&node.ask(&home, "empty.toml", "kv get colour"), 1, "has no table [external_identity]");
 }
 

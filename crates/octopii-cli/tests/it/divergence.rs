@@ -70,7 +70,7 @@ impl DivergedCluster {
         let mut stream = TcpStream::connect(http).unwrap();
         let request = format!(
             "PUT /v1/kv/a HTTP/1.1\r\nHost: {http}\r\nAuthorization: Bearer {token}\r\n\
-             Octopii-Revision: {seen}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+             Octopii-Revision: {seen}\r\nContent-Length: 1\r\nConnection: close\r\n\r\n1"
         );
         stream.write_all(request.as_bytes()).unwrap();
         let mut response = String::new();
@@ -183,20 +183,24 @@ fn backup_restore_and_recovery_name_a_diverged_state() {
     let mut cluster = DivergedCluster::start();
     let name = cluster.diverged.replace("127.0.0.1", "localhost");
     for (node, file, is_diverged) in [(&cluster.healthy, "good", false), (&name, "bad", true)] {
-        let backup = cluster.eventually(&["--json", "cluster", "backup", file, "--node", node]);
+        let backup = ["--json", "cluster", "backup", file, "--node", node];
         let dir = format!("{file}-restored");
-        let restore = cluster.home.run(&["--json", "cluster", "restore", file, "--data-dir", &dir]);
-        succeeded(&restore);
-        for output in [backup, restore] {
+        let restore = ["--json", "cluster", "restore", file, "--data-dir", &dir];
+        for words in [backup, restore] {
+            if is_diverged {
+                assert!(!cluster.home.run(&words).status.success(), "{words:?}");
+            }
+            let output = cluster.eventually(&[&words[..], &["--force"]].concat());
             assert_eq!(object(&output)["diverged"], is_diverged);
-            assert_eq!(stderr(&output).contains("diverged from"), is_diverged, "{output:?}");
         }
     }
-    let piped = cluster.eventually(&["--json", "cluster", "backup", "-", "--node", &name]);
+    let piped =
+        cluster.eventually(&["--json", "cluster", "backup", "-", "--force", "--node", &name]);
     assert!(stderr(&piped).contains(r#""diverged":true"#), "{}", stderr(&piped));
 
     cluster.nodes.clear();
-    let recover = ["--json", "cluster", "recover", "--data-dir", "node2"];
+    let recover = ["--json", "cluster", "recover", "--data-dir", "node2", "--force"];
+    failed(&cluster.home.run(&recover[1..5]), 1, "or add --force");
     let declined = cluster.home.run(&recover);
     assert_eq!(declined.status.code(), Some(1));
     assert!(stderr(&declined).contains("This node has diverged"), "{declined:?}");
@@ -300,12 +304,10 @@ fn status_and_backup_name_a_dispute() {
         if stdout(&status).contains("choose the wrong one") { Ok(()) } else { Err(status) }
     });
 
-    let backup = eventually_blocking("the backup", || {
-        let backup = pair.run(&["backup", "-"]);
-        if stderr(&backup).contains(r#""disputed":true"#) { Ok(backup) } else { Err(backup) }
-    });
-    assert!(backup.status.success());
-    assert!(stderr(&backup).contains("node 1 and node 2 differ"), "{}", stderr(&backup));
+    let refused = pair.run(&["backup", "-", "--timeout=2s"]);
+    assert!(!refused.status.success() && refused.stdout.is_empty(), "{refused:?}");
+    let forced = pair.run(&["backup", "-", "--force"]);
+    assert!(stderr(&forced).contains(r#""diverged":true"#), "{}", stderr(&forced));
 }
 
 #[test]

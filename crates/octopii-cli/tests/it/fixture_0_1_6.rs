@@ -81,7 +81,8 @@ fn recovery_and_restore_report_the_dispute() {
     let home = unpacked();
     for line in ["recover --yes --data-dir disputed", "restore disputed.backup --data-dir new"] {
         let mut command = home.command(&["--json", "cluster"]);
-        let result = objects(&command.args(line.split(' ')).output().unwrap()).remove(0);
+        assert!(!command.args(line.split(' ')).output().unwrap().status.success(), "{line}");
+        let result = objects(&command.arg("--force").output().unwrap()).remove(0);
         assert_eq!([&result["disputed"], &result["diverged"]], [true, false], "{line}");
     }
 }

@@ -35,14 +35,17 @@ fn up_provides_a_token_and_operators_manage_more() {
     let nodes = [up.line(), up.line(), up.line()];
     assert!(ask(&home, &nodes[0], "PUT /v1/kv/app/a", "hello").contains("200 OK"));
 
-    assert!(!ask(&home, &nodes[0], "DELETE /v1/kv?prefix=other/", "").contains("warning"));
-    let everything = r#"{"then": [{"delete_prefix": {"prefix": ""}}]}"#;
-    for (line, body) in [("DELETE /v1/kv?prefix=", ""), ("POST /v1/txn", everything)] {
+    let unset = r#"{"then": [{"delete_prefix": {"prefix": ""}}]}"#;
+    for (line, body) in
+        [("DELETE /v1/kv?prefix=", ""), ("POST /v1/txn", unset), ("PUT /v1/kv/app/a", "")]
+    {
+        let refused = ask(&home, &nodes[0], line, body);
+        assert!(refused.contains("400 Bad Request"), "{refused}");
+    }
+    let everything = r#"{"then": [{"delete_all": {}}]}"#;
+    for (line, body) in [("DELETE /v1/kv?all=true", ""), ("POST /v1/txn", everything)] {
         let done = ask(&home, &nodes[0], line, body);
-        assert!(
-            done.contains(r#""deleted":1,"#) && done.contains(r#""warning":"the prefix is empty"#),
-            "{done}"
-        );
+        assert!(done.contains(r#""deleted":1"#), "{done}");
         assert!(ask(&home, &nodes[0], "PUT /v1/kv/app/a", "hello").contains("200 OK"));
     }
 
@@ -67,7 +70,7 @@ fn up_provides_a_token_and_operators_manage_more() {
         "no HTTP token with this id",
     );
     succeeded(&home.run(&["http-token", &node, "revoke", &row[..16]]));
-    assert!(ask_with(&nodes[0], &token, "PUT /v1/kv/app/a", "").contains("HTTP/1.1 40"));
+    assert!(ask_with(&nodes[0], &token, "PUT /v1/kv/app/a", "1").contains("HTTP/1.1 40"));
     assert!(!succeeded(&home.run(&["http-token", &node, "list"])).contains("app/"));
     signal(up.child.id(), Signal::INT);
     assert!(up.child.wait().unwrap().success());

@@ -101,18 +101,17 @@ fn program_that_is_missing_for_a_while_does_not_end_the_watch() {
 fn slips_cause_a_warning() {
     let store = Store::start();
     fs::write(store.home.path().join("reload"), "").unwrap();
-    let warning = |words: &str, last: &[&str]| {
-        let ended = store.command(words).args(last).output().unwrap();
+    let warning = |words: &str| {
+        let ended = store.command(words).output().unwrap();
         succeeded(&ended);
         stderr(&ended).lines().find(|line| line.contains("warning")).unwrap_or_default().to_owned()
     };
-    assert!(warning("put", &["", "1"]).contains("is empty"));
-    assert!(warning("export out.jsonl", &[]).contains("no key begins"));
-    assert!(warning("watch --count 0 --from 999", &[]).contains("only at revision"));
-    assert!(warning("watch --count 0 -- reload", &[]).contains("is treated as the key prefix"));
+    assert!(warning("export out.jsonl").contains("no key begins"));
+    assert!(warning("watch --count 0 --from 999").contains("only at revision"));
+    assert!(warning("watch --count 0 -- reload").contains("is treated as the key prefix"));
     for right in ["put a 1", "export a", "watch reload --count 0 --from 1", "watch --count 0 -- a"]
     {
-        assert_eq!(warning(right, &[]), "", "{right}");
+        assert_eq!(warning(right), "", "{right}");
     }
 }
 

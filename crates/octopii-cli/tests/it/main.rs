@@ -40,6 +40,7 @@ mod printing;
 mod pulling;
 mod releases;
 mod rsync_receiving;
+mod safe_defaults;
 mod selecting;
 mod sending;
 mod settings;

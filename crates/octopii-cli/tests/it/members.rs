@@ -312,15 +312,10 @@ fn status_and_restore_name_tokens() {
     let _node = alone(&home, "1", &addr);
     let run =
         |words: &str| home.run(&format!("{words} --node {addr}").split(' ').collect::<Vec<_>>());
-    let short = run("http-token create --name short --ttl 2h --prefix=");
-    assert!(
-        short.status.success() && stderr(&short).contains("warning: one of the prefixes is empty"),
-        "{short:?}"
-    );
-    let long = run("http-token create --name long --prefix app/");
-    assert!(long.status.success() && !stderr(&long).contains("prefix"), "{long:?}");
+    succeeded(&run("http-token create --name short --ttl 2h"));
+    succeeded(&run("http-token create --name long --prefix app/"));
     let listed = succeeded(&run("http-token list"));
-    let id = &listed.lines().find(|row| row.ends_with("write all keys")).unwrap()[..16];
+    let id = &listed.lines().find(|row| row.ends_with("write everything")).unwrap()[..16];
     let shown = succeeded(&run("cluster status"));
     assert!(
         shown.contains(&format!("{id} \"short\" expires within 2 h")) && !shown.contains("long"),

@@ -76,6 +76,7 @@ pub(super) struct Written {
         ("If-Match" = Option<String>, Header, nullable = false, description = "Proceed only if the key has one of these ETags. With *, proceed only if the key exists"),
         ("If-None-Match" = Option<String>, Header, nullable = false, description = "Proceed only if the key has none of these ETags. With *, proceed only if the key does not exist"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255),
+        ("Allow-Empty" = Option<bool>, Header, nullable = false, description = "Accept an empty body as the value"),
     ),
     request_body(content(("application/octet-stream"))),
     responses((status = 200, description = "The key is set", body = Written))
@@ -88,10 +89,19 @@ pub(super) async fn put(
 ) -> Result<Response, ApiError> {
     let key = tail(&uri);
     let [lease, if_revision] = query(&uri, ["lease", "if_revision"])?;
+    // Unlike a parameter, a header is ignored by nodes of 0.1.6.
+    let may_be_empty = headers.get("allow-empty").is_some_and(|value| value == "true");
     let lease = lease.number()?;
     let precondition = RevisionPrecondition::of(&headers, if_revision.number()?)?;
     let kv = caller.writer(&[KeyRange::key(&key)])?;
     let value = caller.read_body(body).await?;
+    // A program that has failed leaves an empty pipe.
+    if value.is_empty() && !may_be_empty {
+        return Err(ApiError::invalid(
+            "the body is empty, so the key was not set: for an empty value, add the header \
+             `Allow-Empty: true`",
+        ));
+    }
     let putting = precondition.commit(&caller, &kv, &key, |change| match lease {
         Some(lease) => change.put_leased(&key, &*value, lease),
         None => change.put(&key, &*value),
@@ -105,14 +115,11 @@ pub(super) struct Deleted {
     revision: Id,
     /// Number of removed keys.
     deleted: u64,
-    /// A warning that the deletion covered all keys. Present only if the prefix was empty.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    warning: Option<&'static str>,
 }
 
 impl From<Committed> for Deleted {
     fn from(committed: Committed) -> Self {
-        Self { revision: Id(committed.revision), deleted: committed.deleted, warning: None }
+        Self { revision: Id(committed.revision), deleted: committed.deleted }
     }
 }
 
@@ -224,43 +231,40 @@ impl RevisionPrecondition {
     }
 }
 
-/// Removes all keys with a prefix
+/// Removes all keys with a prefix, or every key
 ///
 /// If there are too many keys for one transaction, they are removed in several steps. With an
 /// Idempotency-Key header, such a large deletion is refused instead.
 #[utoipa::path(
     delete, path = "/v1/kv", tag = "keys",
     params(
-        ("prefix" = String, Query),
+        ("prefix" = Option<String>, Query, min_length = 1),
+        ("all" = Option<bool>, Query, description = "Remove every key, instead of a prefix"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255),
     ),
     responses((status = 200, description = "The keys are removed", body = Deleted))
 )]
 pub(super) async fn delete_prefix(caller: Caller, uri: Uri) -> Result<Json<Deleted>, ApiError> {
-    let [prefix] = query(&uri, ["prefix"])?;
-    let missing = || {
-        ApiError::invalid(
-            "the request has neither a key nor a prefix: add a key to the path, or add \
-             ?prefix=PREFIX. An empty prefix removes all keys",
-        )
-    };
-    let keys = KeyRange::prefix(prefix.bytes.ok_or_else(missing)?);
-    let kv = caller.writer(std::slice::from_ref(&keys))?;
-    let warning = deletion_warning(&keys);
-    if caller.has_idempotency_key() {
-        return Ok(Json(Deleted {
-            warning,
-            ..kv.transaction().delete_range(keys).commit().await?.into()
-        }));
+    let [prefix, all] = query(&uri, ["prefix", "all"])?;
+    let is_all = all.bytes.as_deref() == Some(b"true");
+    let prefix = prefix.bytes.unwrap_or_default();
+    // An empty prefix often comes from a variable that is not set.
+    if prefix.is_empty() != is_all {
+        return Err(ApiError::invalid(
+            "nothing was removed: add a key to the path, or ?prefix=PREFIX with a prefix that is \
+             not empty. To remove every key, send only ?all=true",
+        ));
     }
-    let done = kv.delete_range(keys).await?;
-    Ok(Json(Deleted { revision: Id(done.revision), deleted: done.deleted, warning }))
-}
 
-/// An empty prefix often comes from a variable that is not set.
-pub(super) fn deletion_warning(keys: &KeyRange) -> Option<&'static str> {
-    (*keys == KeyRange::prefix(""))
-        .then_some("the prefix is empty, so the deletion covers all keys")
+    let keys = KeyRange::prefix(prefix);
+    let kv = caller.writer(std::slice::from_ref(&keys))?;
+    if caller.has_idempotency_key() {
+        let steps = kv.transaction();
+        let deletion = if is_all { steps.delete_all() } else { steps.delete_range(keys) };
+        return Ok(Json(deletion.commit().await?.into()));
+    }
+    let done = if is_all { kv.delete_all().await? } else { kv.delete_range(keys).await? };
+    Ok(Json(Deleted { revision: Id(done.revision), deleted: done.deleted }))
 }
 
 #[derive(ToSchema)]

@@ -155,7 +155,7 @@ async fn open(caller: &Caller, uri: &Uri) -> Result<(HeldVersion, Vec<u8>), ApiE
         || ApiError::invalid("the release version in the URL must be a number or `current`");
     let version =
         (version != b"current").then(|| parse_number(&version).ok_or_else(invalid)).transpose()?;
-    Ok((caller.open_version(&name, version).await?, path))
+    Ok((caller.open_version(&name, version, &path).await?, path))
 }
 
 /// Lists the releases that the token can read

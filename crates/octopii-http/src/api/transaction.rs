@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::json::{Data, Entry, Id, parse};
-use super::keys::deletion_warning;
 use super::response::{JSON, encode, whole};
 use super::url::query;
 use crate::caller::Caller;
@@ -46,6 +45,7 @@ pub(super) enum Operation {
     Put { key: Data, value: Data, lease: Option<Id> },
     Delete { key: Data },
     DeletePrefix { prefix: Data },
+    DeleteAll {},
     Get { key: Data },
 }
 
@@ -58,10 +58,6 @@ pub(super) struct Committed {
     deleted: u64,
     /// One item for each `get` operation that ran. An item is null if its key does not exist.
     entries: Vec<Option<Entry>>,
-    /// Present only if a `delete_prefix` operation has an empty prefix. It warns that such an
-    /// operation deletes all keys.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    warning: Option<&'static str>,
 }
 
 /// Checks conditions and runs operations in one atomic transaction
@@ -83,8 +79,6 @@ pub(super) async fn commit(caller: Caller, uri: Uri, body: Body) -> Result<Respo
     let is_read = operations().all(|operation| matches!(operation, Operation::Get { .. }));
     // Every transaction is an entry in the log, so it needs a token that can write.
     let kv = if is_read { caller.repeatable_writer(&keys) } else { caller.writer(&keys) }?;
-    // Only a deletion names more than one key.
-    let warning = keys.iter().find_map(deletion_warning);
     let transaction = when.into_iter().try_fold(kv.transaction(), require)?;
     let transaction =
         otherwise.into_iter().fold(then.into_iter().fold(transaction, run).otherwise(), run);
@@ -95,7 +89,6 @@ pub(super) async fn commit(caller: Caller, uri: Uri, body: Body) -> Result<Respo
         succeeded: done.succeeded,
         deleted: done.deleted,
         entries,
-        warning,
     };
     whole(&caller.app, JSON, encode(&committed)).map_err(|error| {
         ApiError::of(Code::Unknown, format!("the transaction ran, but its result is lost: {error}"))
@@ -109,6 +102,7 @@ impl Operation {
                 KeyRange::key(&key.0)
             }
             Self::DeletePrefix { prefix } => KeyRange::prefix(&prefix.0),
+            Self::DeleteAll {} => KeyRange::prefix(""),
         }
     }
 }
@@ -133,6 +127,7 @@ fn run(transaction: Transaction<'_>, operation: Operation) -> Transaction<'_> {
         Operation::Delete { .. } | Operation::DeletePrefix { .. } => {
             transaction.delete_range(operation.keys())
         }
+        Operation::DeleteAll {} => transaction.delete_all(),
         Operation::Get { key } => transaction.get(key.0),
     }
 }

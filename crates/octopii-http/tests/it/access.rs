@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use octopii::Code;
 use octopii::identity::{HttpTokenRequest, PeerRole};
-use octopii::kv::KeyRange;
 use serde_json::json;
 
 use crate::support::{Cluster, User, text};
@@ -72,7 +71,7 @@ async fn reader_changes_nothing() {
     for line in [
         "PUT /v1/kv/a",
         "DELETE /v1/kv/a",
-        "DELETE /v1/kv?prefix=",
+        "DELETE /v1/kv?all=true",
         "POST /v1/leases",
         "POST /v1/locks/a",
         "POST /v1/call/a",
@@ -155,14 +154,14 @@ async fn lease_and_its_keys_belong_to_their_token() {
         }
     }
     for line in [
-        "PUT /v1/kv/held",
         "DELETE /v1/kv/held",
         "DELETE /v1/kv?prefix=h",
         &format!("DELETE /v1/locks/l?lease={lease}&token={token}"),
     ] {
         other.ask(line, "").await.is_denied();
     }
-    other.ask("PUT /v1/kv/held?if_revision=0", "").await.fails(412, "condition_failed");
+    other.ask("PUT /v1/kv/held", "2").await.is_denied();
+    other.ask("PUT /v1/kv/held?if_revision=0", "2").await.fails(412, "condition_failed");
     assert_eq!(other.ask("GET /v1/kv/held", "").await.ok()["lease"], lease);
     owner.ask(&format!("PUT /v1/kv/held?lease={lease}"), "2").await.ok();
     let operator = cluster.user_with(|token| token.is_operator = true).await;
@@ -185,17 +184,7 @@ async fn only_operators_change_tokens() {
         // The bytes of a revocation in the log.
         let forged = [&[131, 128, 1, 253][..], &id.to_le_bytes()].concat();
         assert!(client.propose(forged.into()).await.unwrap_err().message.contains("reserved"));
-        assert_eq!(
-            client
-                .kv()
-                .transaction()
-                .delete_range(KeyRange::prefix(""))
-                .commit()
-                .await
-                .unwrap()
-                .deleted,
-            0
-        );
+        assert_eq!(client.kv().transaction().delete_all().commit().await.unwrap().deleted, 0);
     }
     assert_eq!(user.ask("GET /v1/token", "").await.ok()["id"], format!("{id:016x}"));
     let operator = cluster.client(PeerRole::Operator);

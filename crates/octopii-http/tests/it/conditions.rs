@@ -69,11 +69,11 @@ async fn key_changes_only_if_its_etag_permits_it() {
     assert_eq!(tag, format!("{:?}", text(&read.ok()["modified"])));
     let unchanged = user.send("GET /v1/kv/a?raw", &[("if-none-match", &tag)], "").await;
     assert_eq!((unchanged.status, &etag(&unchanged)), (304, &tag));
-    user.send("PUT /v1/kv/a?if_revision=1", &[("if-match", &tag)], "")
+    user.send("PUT /v1/kv/a?if_revision=1", &[("if-match", &tag)], "2")
         .await
         .fails(412, "condition_failed");
     let rivals = join_all(
-        (0..8).map(async |_| user.send("PUT /v1/kv/a", &[("if-match", &tag)], "").await.status),
+        (0..8).map(async |_| user.send("PUT /v1/kv/a", &[("if-match", &tag)], "2").await.status),
     );
     assert_eq!(rivals.await.into_iter().filter(|status| *status == 200).count(), 1);
     user.send("GET /v1/kv/a", &[("if-match", &tag)], "").await.fails(412, "condition_failed");
@@ -84,7 +84,7 @@ async fn key_changes_only_if_its_etag_permits_it() {
         user.send("DELETE /v1/kv/a", &once, "").await.ok()
     );
     let several = [("if-match", r#""1", "2""#), ("idempotency-key", "several")];
-    user.send("PUT /v1/kv/a", &several, "").await.fails(400, "invalid_argument");
+    user.send("PUT /v1/kv/a", &several, "2").await.fails(400, "invalid_argument");
 }
 
 #[tokio::test]

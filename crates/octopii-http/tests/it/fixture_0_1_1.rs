@@ -117,7 +117,7 @@ impl Gateway {
             let repeated = writer.send(&text(&retry["line"]), &headers, text(&retry["body"])).await;
             assert_same(&repeated.ok(), &retry["reply"]);
             writer
-                .send("PUT /v1/kv/other", &headers, "")
+                .send("PUT /v1/kv/other", &headers, "1")
                 .await
                 .fails(422, "idempotency_key_reused");
         }

@@ -48,7 +48,7 @@ async fn foreign_hosts_origins_and_paths_are_refused() {
     let proxy = [("origin", "http://localhost:8080")];
     assert_eq!(user.send("GET /page.js", &proxy, "").await.status, 200);
     user.send("GET /metrics", &proxy, "").await.fails(403, "foreign_origin");
-    user.ask("PUT /v1/kv/a/../b", "").await.fails(400, "invalid_argument");
+    user.ask("PUT /v1/kv/a/../b", "1").await.fails(400, "invalid_argument");
     user.ask("GET /v2", "").await.fails(404, "not_found");
     user.ask("PATCH /v1/kv/a", "").await.fails(405, "method_not_allowed");
 }

@@ -273,8 +273,8 @@ async fn a_limited_token_reads_only_the_releases_that_it_names() {
     }
 
     let reader = cluster.user_with(|token| token.is_read_only = true).await;
-    let all_keys = cluster.user_with(|token| token.prefixes.push(Vec::new())).await;
-    for user in [reader, all_keys] {
+    let writer = cluster.user_with(|token| token.prefixes.push(b"app/".to_vec())).await;
+    for user in [reader, writer] {
         user.ask("GET /v1/releases/site/current/index.html", "").await.is_denied();
     }
 }

@@ -99,7 +99,7 @@ async fn full_store_answers_copies_and_deletes_but_stores_no_values_in_replies()
     let key = |key| [("idempotency-key", key)];
     let first = user.send("PUT /v1/kv/a", &key("put"), "1").await.ok();
     disk.0.store(32 << 20, Ordering::Relaxed);
-    eventually("a full store", async || user.ask("PUT /v1/kv/b", "").await.status != 200).await;
+    eventually("a full store", async || user.ask("PUT /v1/kv/b", "2").await.status != 200).await;
     assert_eq!(user.send("PUT /v1/kv/a", &key("put"), "1").await.ok(), first);
     user.send("PUT /v1/kv/a", &key("new"), "1").await.fails(409, "failed_precondition");
 

@@ -33,7 +33,7 @@ async fn keys_and_values_of_any_bytes_survive() {
     );
     user.ask("GET /v1/kv/a+b%20c", "").await.fails(404, "not_found");
     user.ask("DELETE /v1/kv", "").await.fails(400, "invalid_argument");
-    assert_eq!(user.ask("DELETE /v1/kv?prefix=", "").await.ok()["deleted"], 1);
+    assert_eq!(user.ask("DELETE /v1/kv?all=true", "").await.ok()["deleted"], 1);
 }
 
 #[tokio::test]
@@ -131,7 +131,8 @@ async fn lock_passes_to_the_waiting_lease() {
     }
     user.ask("GET /v1/kv/locks/a/b", "").await.fails(404, "not_found");
     user.ask(&format!("POST /v1/leases/{second}/renew"), "").await.fails(404, "not_found");
-    user.ask(&format!("PUT /v1/kv/a?lease={second}"), "").await.fails(404, "not_found");
+    user.ask(&format!("PUT /v1/kv/a?lease={second}"), "2").await.fails(404, "not_found");
+    user.send("PUT /v1/kv/a", &[("allow-empty", "true")], "").await.ok();
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use octopii_transport::{EventKind, Monitor, NodeId};
 use octopii_vfs::{OpenMode, Vfs, read_file, write_file_durable};
 
 use crate::apply::revisions::Divergence;
+use crate::apply::state::DISPUTED;
 use crate::apply::state::SharedMachine;
 use crate::protocol::wire;
 use crate::snapshot::checkpoint::BackupMark;
@@ -20,9 +21,6 @@ use crate::snapshot::stream::StreamedParts;
 
 /// Contains the [`forced_voters`](SharedMachine::forced_voters).
 const FORCED_VOTERS: &str = "forced-voters";
-
-pub(crate) const DISPUTED: &str = "this node has differed from another member, and no majority of \
-    the voters has decided between them: start all voters, and see `octopii cluster status`";
 
 impl SharedMachine {
     /// Reads the marker of an earlier process, which contains the [`Divergence`]. Without it, the
@@ -57,6 +55,18 @@ impl SharedMachine {
         *self.divergence.lock()
     }
 
+    /// Returns whether this node has applied entries that a leader lacks.
+    pub(crate) fn has_lost_writes(&self) -> bool {
+        self.divergence().is_some_and(|it| it.index == Divergence::LOST_WRITES.index)
+    }
+
+    /// Stops the answers from a state with writes that the leader lacks. Returns `false` if they
+    /// have been stopped for that reason before.
+    pub(crate) fn claim_lost_writes(&self) -> bool {
+        let before = self.divergence.lock().replace(Divergence::LOST_WRITES);
+        before.is_none_or(|it| it.index != Divergence::LOST_WRITES.index)
+    }
+
     /// Returns whether the state that has diverged is gone: a snapshot has replaced it, or a replay
     /// of the log has had another result. Equal revisions alone do not show that, because a second
     /// skipped command can cancel the first.
@@ -84,6 +94,7 @@ impl SharedMachine {
     /// Sets or clears the dispute, and stores it durably. A restart must not end a dispute, and a
     /// recovery must warn of it.
     pub(crate) async fn set_disputed(&self, is_disputed: bool) {
+        let _ordered = self.dispute_lock.lock().await;
         if self.is_disputed.swap(is_disputed, Ordering::Relaxed) == is_disputed {
             return;
         }
@@ -176,7 +187,7 @@ impl SharedMachine {
             io::Error::new(error.kind(), message)
         })?;
         tracing::warn!(
-            "saved this node's state as {}, because the state of another member will replace it",
+            "saved this node's state as {}, because it may be the only one with some writes",
             path.display()
         );
         Ok(())

@@ -74,6 +74,7 @@ impl ReplicatedState {
         match &entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Membership(membership) => {
+                self.header.record_removals(membership);
                 self.header.meta.last_membership =
                     StoredMembership::new(Some(entry.log_id), membership.clone());
             }

@@ -17,6 +17,10 @@ pub(crate) struct Divergence {
 impl Divergence {
     /// Takes the place of the revision when a snapshot has replaced the state.
     pub(super) const REPLACED: u64 = u64::MAX;
+
+    /// The node has applied entries that a leader lacks. No comparison reaches this index, so none
+    /// can end the divergence.
+    pub(crate) const LOST_WRITES: Self = Self { index: u64::MAX, revision: 0 };
 }
 
 /// The revisions of one state, from its start or its latest snapshot on.

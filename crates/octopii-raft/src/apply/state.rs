@@ -49,6 +49,11 @@ const READERS: usize = 16;
 pub const DIVERGED: &str = "the state of this node differs from that of a majority of the voters, \
     so it no longer answers from that state: use another node, and see `octopii cluster status`";
 
+/// Reason why a node in a dispute does not answer.
+pub(crate) const DISPUTED: &str = "this node has differed from another member, and no majority of \
+    the voters has decided between them, so it does not answer from its state: start all voters, \
+    and see `octopii cluster status`";
+
 /// The locked state, or the reason why it is no longer usable.
 pub(crate) type StateGuard<'a> = MutexGuard<'a, Result<ReplicatedState, String>>;
 
@@ -72,12 +77,16 @@ pub(crate) struct SharedMachine {
     pub(super) divergence: Mutex<Option<Divergence>>,
     pub(super) forced_voters: Mutex<Option<BTreeSet<NodeId>>>,
     pub(super) is_disputed: AtomicBool,
+    /// Orders the changes of `is_disputed` with those of its file.
+    pub(super) dispute_lock: tokio::sync::Mutex<()>,
     /// Copy of the version in `state`, which a slow command can lock for a long time.
     version: Mutex<Arc<ClusterVersion>>,
     /// Copy of the map in `state`, in which timers, leases and tokens are current. A copy after
     /// each entry would slow down all commands, which could not change the map in place.
     for_renewals: Mutex<Option<StateView>>,
     applied: watch::Sender<ApplyProgress>,
+    /// Copy of the removed nodes in `state`.
+    pub(crate) removed: watch::Sender<Arc<BTreeSet<NodeId>>>,
     /// Changes after a command that has called `StateWriter::signal`, and after a snapshot.
     pub(crate) signals: watch::Sender<()>,
     pub(crate) snapshot_written: Notify,
@@ -178,6 +187,7 @@ impl SharedMachine {
             ApplicationState::OnDisk(machine, _) => (None, Some(Arc::clone(machine))),
         };
         let version = Mutex::new(Arc::clone(&header.version));
+        let removed = watch::Sender::new(Arc::clone(&header.removed));
         let mut state = ReplicatedState { header, application, typed: typed.clone() };
         let applied = ApplyProgress::of(&mut state);
         Arc::new(Self {
@@ -200,7 +210,9 @@ impl SharedMachine {
             divergence: Mutex::new(None),
             forced_voters: Mutex::new(None),
             is_disputed: AtomicBool::new(false),
+            dispute_lock: tokio::sync::Mutex::default(),
             applied: watch::Sender::new(applied),
+            removed,
             history_bytes,
             observers: Mutex::default(),
             signals: watch::Sender::new(()),
@@ -261,7 +273,7 @@ impl SharedMachine {
     /// Returns the state if it is free, and no recent step was slow. Counts the step.
     fn lock_in_place(&self, blocking_steps: &AtomicU32) -> Option<StateGuard<'_>> {
         let was_slow = blocking_steps
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |steps| steps.checked_sub(1))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |steps| steps.checked_sub(1))
             .is_ok();
         if was_slow { None } else { self.state.try_lock() }
     }
@@ -336,10 +348,19 @@ impl SharedMachine {
         self.divergence.lock().is_some()
     }
 
-    /// Fails if this node must not answer from its state.
+    /// Fails if a majority has outvoted this state. Not even a repair may copy it then.
     pub(crate) fn check_not_diverged(&self) -> Result<(), ConsensusError> {
         if self.is_diverged() {
             return Err(ConsensusError::Unreadable(DIVERGED.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Fails if this node must not answer from its state, because it has diverged or is disputed.
+    pub(crate) fn check_trusted(&self) -> Result<(), ConsensusError> {
+        self.check_not_diverged()?;
+        if self.is_disputed() {
+            return Err(ConsensusError::Unreadable(DISPUTED.to_owned()));
         }
         Ok(())
     }
@@ -396,7 +417,15 @@ impl SharedMachine {
         class: WorkClass,
         read: impl FnOnce(&StateView) -> io::Result<T> + Send + 'static,
     ) -> Result<T, ConsensusError> {
-        self.check_not_diverged()?;
+        self.check_trusted()?;
+        self.read_even_if_doubtful(class, read).await
+    }
+
+    pub(crate) async fn read_even_if_doubtful<T: Send + 'static>(
+        self: &Arc<Self>,
+        class: WorkClass,
+        read: impl FnOnce(&StateView) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, ConsensusError> {
         let reading = self.read_on_thread(class, move |shared| {
             let state = shared.with_state(|state| state.on_disk().map(StateView::for_reader));
             let state = state.map_err(ConsensusError::stopped)?;
@@ -470,6 +499,9 @@ impl SharedMachine {
                     std::mem::replace(&mut *self.version.lock(), Arc::clone(&state.header.version));
                 if before.number != state.header.version.number {
                     self.version_changed.notify_one();
+                }
+                if !Arc::ptr_eq(&self.removed.borrow(), &state.header.removed) {
+                    self.removed.send_replace(Arc::clone(&state.header.removed));
                 }
                 if let Some(disk) = state.on_disk()
                     && std::mem::take(&mut disk.concerns_renewals)

@@ -4,6 +4,7 @@
 //! bytes, purges during the transfer of a snapshot, and wakes an idle node 50 times per second.
 
 pub(crate) mod candidacy;
+pub(crate) mod catch_up;
 pub(crate) mod compaction;
 pub(crate) mod comparison;
 pub(crate) mod dead_leader;
@@ -11,6 +12,7 @@ pub(crate) mod events;
 pub(crate) mod full_members;
 pub(crate) mod handover;
 pub(crate) mod heartbeat;
+pub(crate) mod removed_members;
 pub(crate) mod round_trip;
 pub(crate) mod silent_members;
 pub(crate) mod space;

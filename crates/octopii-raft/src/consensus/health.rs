@@ -8,7 +8,8 @@ use octopii_transport::NodeId;
 
 use super::{Consensus, ConsensusInner, background};
 use crate::apply::headroom::SHORT;
-use crate::stats::{MemberFaults, Stats, WriteObstacles};
+use crate::error::ConsensusError;
+use crate::stats::{HistoryFaults, MemberFaults, Stats, WriteObstacles};
 
 impl Consensus {
     /// Returns counters, latencies and the size of the store. Sends no requests.
@@ -68,6 +69,23 @@ impl Consensus {
     #[doc(hidden)]
     pub fn is_diverged(&self) -> bool {
         self.inner.machine.is_diverged()
+    }
+
+    /// Fails if this node does not answer from its state, because it has diverged, or differs from
+    /// a member while no majority has decided.
+    #[doc(hidden)]
+    pub fn check_trusted(&self) -> Result<(), ConsensusError> {
+        self.inner.machine.check_trusted()
+    }
+
+    /// Returns what is wrong with the history of this node. Sends no requests.
+    #[doc(hidden)]
+    pub fn history_faults(&self) -> HistoryFaults {
+        HistoryFaults {
+            is_copy: self.inner.network().copy.is_copy(),
+            has_lost_writes: self.inner.machine.has_lost_writes(),
+            is_disputed: self.inner.machine.is_disputed(),
+        }
     }
 
     /// Returns how long writes to the log have waited without any sync ending.

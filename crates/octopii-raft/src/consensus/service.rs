@@ -10,31 +10,35 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use octopii_rpc::{Bincode, Code, Codec, Context, Router, Status};
-use octopii_transport::{EventKind, NodeId};
+use octopii_transport::{EventKind, NodeId, Right};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendError, TransferLeaderError, TransferLeaderRequest};
 use openraft::{Snapshot, raft};
 use serde_bytes::ByteBuf;
+use tokio::time::Instant;
 
 use crate::apply::state::SharedMachine;
+use crate::consensus::background::catch_up;
 use crate::consensus::background::comparison::{self, SenderState};
 use crate::consensus::background::dead_leader::DeadLeaderDetector;
+use crate::consensus::history::{self, LeaderCall};
 use crate::consensus::request::leader_operations::{AttemptResult, LeaderOperations};
 use crate::consensus::request::read_index::ReadIndex;
 use crate::consensus::request::schedule::LeaderTimers;
 use crate::consensus::survey::{self, MemberView};
 use crate::core::muted;
-use crate::log::store::LogStore;
+use crate::log::store::{EntryDigest, LogStore};
 use crate::network::append_order::AppendOrder;
 use crate::network::local_node::{LocalNode, refused};
 use crate::network::member_client::{MemberNetwork, last_log_id};
 use crate::network::message::{
     self, AppendReply, AppendRequest, HelloReply, LeaderReply, MemberRequest, MembershipReply,
-    ProposeReply, RevisionSample, StateLoss,
+    ProposeReply, RequestHeader, RevisionSample, StateLoss,
 };
 use crate::network::removal::RemovalDetector;
 use crate::network::segment_source::SegmentSource;
+use crate::protocol::member::Member;
 use crate::protocol::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::protocol::wire::{self, WireVote};
 use crate::released_text::cause;
@@ -73,17 +77,13 @@ impl MemberService {
                     async move { service.$handler(context, request).await }
                 });
             }};
-            ($method:expr, $handler:ident) => {
-                register!($method, $handler, |_| None)
-            };
-            // `$entry` returns an entry of the sender's log, from the body of its request.
-            ($method:expr, $handler:ident, $entry:expr) => {{
+            ($method:expr, $handler:ident) => {{
                 let service = Arc::clone(self);
                 router.register_raw($method, move |context, request| {
                     let service = Arc::clone(&service);
                     async move {
                         let MemberRequest { header, body } = Bincode::decode(&request)?;
-                        service.local.check_with_entry(&context, header, $entry(&body))?;
+                        service.local.check(&context, header)?;
                         Ok(wire::encode(&service.$handler(context, body).await?).into())
                     }
                 });
@@ -91,8 +91,8 @@ impl MemberService {
         }
         register!(message::APPEND, raw append);
         register!(message::PROPOSE, raw propose);
-        register!(message::VOTE, vote, last_entry);
-        register!(message::PRE_VOTE, pre_vote, last_entry);
+        register!(message::VOTE, raw vote);
+        register!(message::PRE_VOTE, raw pre_vote);
         register!(message::TRANSFER, transfer_leader);
         register!(message::LEADER_GONE, leader_gone);
         register!(message::INSTALL, install_snapshot);
@@ -114,13 +114,73 @@ impl MemberService {
         register!(message::RESTART_TIMERS, restart_timers);
         register!(message::VIEW, view);
         register!(message::COMPARE, compare);
+        register!(message::LOG_SUMMARY, log_summary);
+        register!(message::DIGESTS, digests);
+        register!(message::INITIAL_STATE, initial_state);
 
         let service = Arc::clone(self);
         router.register_bidirectional(message::SEGMENTS, move |context, requests| {
             let source = SegmentSource::new(&service.local, &service.network, context);
             std::future::ready(Ok(source.answer(requests)))
         });
+
+        // A removed node must learn of its removal, and can return. The handlers check the caller.
+        for method in Vec::from_iter(router.methods().map(str::to_owned)) {
+            router.require(&method, Right::Connect);
+        }
         router
+    }
+
+    /// Refuses a request to the leader from outside the cluster. Only the leader is sure to know
+    /// all members, and any other node refuses such a request anyway.
+    fn check_member_as_leader(&self, context: &Context) -> HandlerResult<()> {
+        let from = context.peer.node_id;
+        if self.local.is_leader() && self.local.member(from).is_none() {
+            return Err(Status::new(
+                Code::PermissionDenied,
+                format!("node {from} is not a member of the cluster"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Refuses a removed member as a leader or a candidate, while this node has a leader. Without
+    /// one, this node may only have missed that the member was added again.
+    fn check_not_removed(&self, context: &Context) -> HandlerResult<()> {
+        let is_recent = |at: Instant| at.elapsed() < history::ABSENCE;
+        let has_leader =
+            || self.local.is_leader() || self.removal.last_leader_request().is_some_and(is_recent);
+        match context.rights.check(Right::Unlimited) {
+            Err(denied) if has_leader() => Err(denied.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Tells a node that runs from a copy whom it can ask. Returns the caller as a member.
+    fn record_caller(&self, context: &Context, header: RequestHeader, vote: Vote) -> Member {
+        let caller =
+            Member { addr: context.remote_addr.into(), incarnation: header.from_incarnation };
+        self.network.copy.learn(|known| known.caller = Some((vote, caller.clone())));
+        caller
+    }
+
+    /// Refuses a leader that may be outdated, or that lacks entries which this node has applied.
+    /// `ids` are entries of its log.
+    async fn check_leader(
+        &self,
+        vote: Vote,
+        leader: &Member,
+        ids: impl Iterator<Item = LogId>,
+    ) -> HandlerResult<()> {
+        if self.network.copy.is_copy() {
+            self.network.copy.check_leader(&vote, self.log.vote())?;
+        }
+        let call = LeaderCall { local: &self.local, network: &self.network, vote };
+        call.check_ids(ids).await?;
+        if self.removal.last_leader_request().is_none_or(|at| at.elapsed() > history::ABSENCE) {
+            Box::pin(call.check_content(leader)).await?;
+        }
+        Ok(())
     }
 
     async fn append(&self, context: Context, request: Bytes) -> HandlerResult<Bytes> {
@@ -136,8 +196,13 @@ impl MemberService {
                 "refusing Raft log entries from a node that is not an elected leader".to_owned(),
             ));
         }
+        self.check_not_removed(&context)?;
         self.dead_leader.record_sign_of_life();
         self.remember_address(&context);
+        let leader = self.record_caller(&context, header, request.vote);
+        let ids = request.entries.iter().map(|entry| entry.log_id);
+        let ids = ids.chain(request.prev_log_id).chain(request.leader_commit);
+        self.check_leader(request.vote, &leader, ids).await?;
         let commit = request.leader_commit.map_or(0, |id| id.index);
         self.network.announced_commit.fetch_max(commit, Ordering::Relaxed);
         let permit = match position {
@@ -179,6 +244,9 @@ impl MemberService {
         if !matches!(reply, AppendReply::HigherVote(_)) {
             self.removal.record_leader_request(commit);
         }
+        if reply == AppendReply::Success {
+            self.network.copy.learn(|known| known.is_following = true);
+        }
         Ok(wire::encode(&reply).into())
     }
 
@@ -192,32 +260,39 @@ impl MemberService {
         }
     }
 
-    async fn vote(
-        &self,
-        context: Context,
-        request: message::VoteRequest,
-    ) -> HandlerResult<message::VoteReply> {
-        let request = self.checked_vote(&context, request)?;
-        vote_reply(muted(self.local.raft.vote(request)).await)
+    async fn vote(&self, context: Context, request: Bytes) -> HandlerResult<Bytes> {
+        let request = self.checked_vote(&context, &request)?;
+        let reply = vote_reply(muted(self.local.raft.vote(request)).await)?;
+        Ok(wire::encode(&reply).into())
     }
 
-    async fn pre_vote(
-        &self,
-        context: Context,
-        request: message::VoteRequest,
-    ) -> HandlerResult<message::VoteReply> {
-        let request = self.checked_vote(&context, request)?;
-        let reply = vote_reply(muted(self.local.raft.pre_vote(request)).await)?;
+    async fn pre_vote(&self, context: Context, request: Bytes) -> HandlerResult<Bytes> {
+        let request = self.checked_vote(&context, &request)?;
+        let mut reply = vote_reply(muted(self.local.raft.pre_vote(request)).await)?;
         // The request may have waited for the sync of a vote, so this check comes last.
-        Ok(message::VoteReply { granted: reply.granted && !self.log.is_electing(), ..reply })
+        reply.granted &= !self.log.is_electing();
+        Ok(wire::encode(&reply).into())
     }
 
     fn checked_vote(
         &self,
         context: &Context,
-        request: message::VoteRequest,
+        request: &Bytes,
     ) -> HandlerResult<raft::VoteRequest<TypeConfig>> {
+        let MemberRequest::<message::VoteRequest> { header, body: request } =
+            Bincode::decode(request)?;
+        let last = request.last.map(Into::into);
+        self.local.check_with_entry(context, header, last)?;
         self.local.check_vote(context, &request.vote)?;
+        self.check_not_removed(context)?;
+        self.record_caller(context, header, request.vote.into());
+        if !self.network.may_elect(last) {
+            return Err(Status::new(
+                Code::Unavailable,
+                "this node does not vote, because its history may differ from that of the cluster",
+            ));
+        }
+
         // The core ignores the lease of its leader only for that leader's successor. The request
         // does not name the leader, but a successor campaigns in the next term.
         let is_successor_of = |own: &Vote| {
@@ -226,7 +301,7 @@ impl MemberService {
         };
         Ok(raft::VoteRequest {
             vote: request.vote.into(),
-            last_log_id: request.last.map(Into::into),
+            last_log_id: last,
             leadership_transfer_from: self.log.vote().filter(is_successor_of),
         })
     }
@@ -275,7 +350,11 @@ impl MemberService {
         let message::InstallRequest { vote, meta, digest, segment } = request;
         let from = context.peer.node_id;
         self.local.check_vote(&context, &vote)?;
-        let meta = meta.try_into().map_err(malformed)?;
+        self.check_not_removed(&context)?;
+        let meta: SnapshotMeta = meta.try_into().map_err(malformed)?;
+        self.network.copy.check_leader(&vote.into(), self.log.vote())?;
+        let call = LeaderCall { local: &self.local, network: &self.network, vote: vote.into() };
+        call.check_ids(meta.last_log_id.into_iter()).await?;
         let Some(path) = self.received.take(&self.machine.executor, from, digest).await else {
             return Err(Status::new(
                 Code::NotFound,
@@ -304,7 +383,7 @@ impl MemberService {
         if let Some(newer) = newer_vote() {
             return Ok(newer);
         }
-        let sender = self.guard_own_state(from, segment).await?;
+        self.guard_own_state(from, segment).await?;
         // If the sender has died, the guard waits for longer than an election takes.
         if let Some(newer) = newer_vote() {
             return Ok(newer);
@@ -319,14 +398,6 @@ impl MemberService {
             return Ok(vote);
         }
 
-        // A member that has never differed must not stay behind for lack of space. So its backup
-        // may fail, and gets only the space that the complete snapshot has left.
-        if sender == SenderState::Unverified
-            && let Err(error) = self.machine.save_backup().await
-        {
-            tracing::warn!("{error}");
-        }
-
         // Returns when the new state is durable. The core ignores the snapshot if this node has
         // caught up, or follows another leader.
         let installing =
@@ -336,11 +407,7 @@ impl MemberService {
 
     /// Keeps a snapshot of node `from` from destroying a state that may be the only good one.
     /// Refuses the `segment` in a dispute, and otherwise saves a state that has differed.
-    async fn guard_own_state(
-        &self,
-        from: NodeId,
-        segment: SegmentPosition,
-    ) -> HandlerResult<SenderState> {
+    async fn guard_own_state(&self, from: NodeId, segment: SegmentPosition) -> HandlerResult<()> {
         // A refusal of the first segment avoids the transfer. The last one replaces the state.
         let needs_check = (segment.number == 0 || segment.is_last) && !self.machine.is_diverged();
         let sender = match needs_check {
@@ -357,7 +424,7 @@ impl MemberService {
             tracing::warn!("refused a received snapshot: {error}");
             return Err(unavailable(error));
         }
-        Ok(sender)
+        Ok(())
     }
 
     fn refuse_disputed_snapshot(&self, from: NodeId) -> Status {
@@ -389,6 +456,7 @@ impl MemberService {
     async fn propose(&self, context: Context, request: Bytes) -> HandlerResult<Bytes> {
         let (header, commands) = message::decode_propose(request).map_err(malformed)?;
         self.local.check(&context, header)?;
+        self.check_member_as_leader(&context)?;
         let proposed = match self.operations.propose_forwarded(commands, context.deadline).await {
             AttemptResult::Done(outcomes) => ProposeReply::Applied(outcomes),
             AttemptResult::NotLeader => ProposeReply::NotLeader,
@@ -405,6 +473,7 @@ impl MemberService {
         context: Context,
         request: Option<WireVote>,
     ) -> HandlerResult<LeaderReply> {
+        self.check_member_as_leader(&context)?;
         let found = self.read_index.find(context.peer.node_id, request).await;
         // The sender cannot apply the log up to this position without the commit notice.
         self.network.flush_notices.notify_waiters();
@@ -416,6 +485,7 @@ impl MemberService {
         context: Context,
         request: (Option<WireVote>, Vec<u64>),
     ) -> HandlerResult<LeaderReply> {
+        self.check_member_as_leader(&context)?;
         let (vote, timers) = request;
         reply(self.timers.restart(context.peer.node_id, vote, timers).await, LeaderReply::Restarted)
     }
@@ -431,6 +501,10 @@ impl MemberService {
         context: Context,
         request: message::MembershipChange,
     ) -> HandlerResult<LeaderReply> {
+        // A node that removes itself can have to ask again.
+        if request != (message::MembershipChange::Remove { id: context.peer.node_id }) {
+            self.check_member_as_leader(&context)?;
+        }
         let changed = self.operations.change(request, StateLoss::Refused, context.deadline).await;
         reply(changed, |()| LeaderReply::Changed)
     }
@@ -440,6 +514,7 @@ impl MemberService {
         context: Context,
         request: message::MembershipChange,
     ) -> HandlerResult<LeaderReply> {
+        self.check_member_as_leader(&context)?;
         let changed = self.operations.change(request, StateLoss::Accepted, context.deadline).await;
         reply(changed, |()| LeaderReply::Changed)
     }
@@ -463,7 +538,8 @@ impl MemberService {
         Ok(message::VersionReply { support, applied: self.machine.applied().borrow().index })
     }
 
-    async fn view(&self, _: Context, (): ()) -> HandlerResult<MemberView> {
+    async fn view(&self, context: Context, (): ()) -> HandlerResult<MemberView> {
+        self.check_not_removed(&context)?;
         let view = survey::view(&self.local, &self.network).await;
         view.map_err(|error| Status::new(Code::Unavailable, error.to_string()))
     }
@@ -476,11 +552,34 @@ impl MemberService {
         comparison::answer(&self.local, &self.network, context.peer.node_id, sample).await
     }
 
+    async fn log_summary(&self, _: Context, (): ()) -> HandlerResult<message::LogSummary> {
+        self.local.raft.metrics().borrow_watched().running_state.clone().map_err(fatal)?;
+        Ok(catch_up::summary(&self.local, &self.network))
+    }
+
+    async fn digests(
+        &self,
+        _: Context,
+        (vote, mut indexes): (WireVote, Vec<u64>),
+    ) -> HandlerResult<Vec<EntryDigest>> {
+        indexes.truncate(history::COMPARED_ENTRIES);
+        let digests = self.log.digests(&indexes).await.map_err(unavailable)?;
+        // Another leader can have replaced entries of this log.
+        let still_leads = self.local.is_leader() && self.log.vote() == Some(vote.into());
+        Ok(if still_leads { digests } else { Vec::new() })
+    }
+
+    async fn initial_state(&self, context: Context, version: u32) -> HandlerResult<ByteBuf> {
+        context.rights.check(Right::Unlimited)?;
+        Ok(ByteBuf::from(self.log.initial_state(version).unwrap_or_default()))
+    }
+
     async fn machine_kind(&self, _: Context, (): ()) -> HandlerResult<String> {
         Ok(self.machine.kind.to_owned())
     }
 
-    async fn upgrade(&self, _: Context, request: ByteBuf) -> HandlerResult<LeaderReply> {
+    async fn upgrade(&self, context: Context, request: ByteBuf) -> HandlerResult<LeaderReply> {
+        self.check_member_as_leader(&context)?;
         let upgraded = self.operations.upgrade(&request).await;
         // The sender waits until it has applied the new version.
         self.network.flush_notices.notify_waiters();
@@ -516,7 +615,7 @@ impl MemberService {
         let hello = HelloReply {
             node: self.local.node_id,
             incarnation: self.local.incarnation,
-            is_blank: self.log.is_blank() && !self.local.has_lost_its_log(),
+            is_blank: self.log.is_blank() && self.local.may_form(),
             has_membership: self.local.membership().nodes().next().is_some(),
             is_same_sender: self
                 .local
@@ -541,10 +640,6 @@ fn reply<T>(
         AttemptResult::Failed(reason) => LeaderReply::Failed(reason),
         AttemptResult::Stopped(reason) => return Err(Status::new(Code::Unavailable, reason)),
     })
-}
-
-fn last_entry(request: &message::VoteRequest) -> Option<LogId> {
-    request.last.map(Into::into)
 }
 
 fn vote_reply(

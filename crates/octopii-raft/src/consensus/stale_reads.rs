@@ -38,7 +38,7 @@ impl Consensus {
         if has_stopped || self.inner.removal.is_removed() || self.local_revision() < min_revision {
             self.catch_up(min_revision).await?;
         }
-        self.inner.machine.check_not_diverged()
+        self.inner.machine.check_trusted()
     }
 
     /// Waits until the revision of this node is at least `revision`, and returns it. Fails once
@@ -56,7 +56,7 @@ impl Consensus {
 
     #[compile_once]
     async fn catch_up(&self, revision: u64) -> Result<u64, ConsensusError> {
-        self.inner.machine.check_not_diverged()?;
+        self.inner.machine.check_trusted()?;
         let limit = self.inner.config.request_timeout;
         let behind = || {
             Err(ConsensusError::Unreadable(format!(

@@ -23,13 +23,13 @@ use tokio::time::{Instant, sleep};
 
 use super::{ConsensusInner, ConsensusOptions, RequestQueue, stored_types};
 use crate::apply::adapter::RaftMachine;
-use crate::apply::divergence::DISPUTED;
+use crate::apply::state::DISPUTED;
 use crate::apply::state::{OpenMachine, SharedMachine};
 use crate::consensus::background::dead_leader::DeadLeaderDetector;
 use crate::consensus::background::round_trip::monitor_round_trips;
 use crate::consensus::background::{
-    candidacy, compaction, comparison, events, full_members, heartbeat, silent_members, space,
-    timers, version,
+    candidacy, catch_up, compaction, comparison, events, full_members, heartbeat, removed_members,
+    silent_members, space, timers, version,
 };
 use crate::consensus::request::leader_client::LeaderClient;
 use crate::consensus::request::leader_operations::LeaderOperations;
@@ -45,9 +45,10 @@ use crate::consensus::start::repair::repair_if_requested;
 use crate::core::{Raft, muted, role_changes, shutdown};
 use crate::error::{SnapshotError, StartError};
 use crate::log::incarnation::ensure_incarnation;
-use crate::log::new_cluster;
 use crate::log::store::LogStore;
+use crate::log::{location, new_cluster};
 use crate::network::append_order::AppendOrder;
+use crate::network::copy_guard::CopyGuard;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
 use crate::network::removal::RemovalDetector;
@@ -82,6 +83,11 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<ConsensusInner, S
     let incarnation = {
         let wal = wal.clone();
         executor.blocking(move || ensure_incarnation(&wal, None)).await?
+    };
+    let is_copy = {
+        let wal = wal.clone();
+        let vfs = Arc::clone(&vfs);
+        executor.blocking(move || location::check_for_copy(&wal, &*vfs)).await?
     };
     let storage = StorageOptions {
         executor: executor.clone(),
@@ -127,6 +133,7 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<ConsensusInner, S
         config,
         machine,
         log: log.clone(),
+        copy: Arc::new(CopyGuard::new(is_copy)),
         failures: Arc::default(),
         differences: Arc::default(),
         counters: Arc::default(),
@@ -151,6 +158,9 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<ConsensusInner, S
         purge_old_log(&raft, &network, last).await?;
         network.machine.keep_diverged_state("a recovery", network.endpoint.monitor()).await;
         network.machine.set_disputed(false).await;
+        // The new cluster has higher terms and revisions than a copy can have forgotten.
+        location::mark_original(&wal).await?;
+        network.copy.end();
         new_cluster::end(&wal).await?;
     }
     if network.machine.is_disputed() {
@@ -158,7 +168,15 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<ConsensusInner, S
     }
     let earlier_member = watch::Sender::new(new_cluster::earlier_member(&wal)?);
     let changes = role_changes(&raft, &executor);
-    let local = LocalNode { node_id, incarnation, raft, changes, earlier_member, stop_reason };
+    let local = LocalNode {
+        node_id,
+        incarnation,
+        raft,
+        changes,
+        earlier_member,
+        has_formed_before: Arc::default(),
+        stop_reason,
+    };
     // Only now is it certain that this program can read the state.
     let recorded = machine_record::update(&network.machine, is_blank).await;
     if let Some(error) = local.second_cluster().or(recorded.err()) {
@@ -248,6 +266,7 @@ fn serve(
     let executor = endpoint.executor().clone();
     let raft = local.raft.clone();
     endpoint.monitor().declare_limits(&[stats::COMMAND_SIZE, stats::IN_FLIGHT, stats::STORE_SPACE]);
+    removed_members::update(&local, &network);
     let received = receive_snapshots(&local, &network, &log);
     let operations = LeaderOperations {
         local: local.clone(),
@@ -256,7 +275,7 @@ fn serve(
         change_lock: Arc::default(),
     };
     let removal = RemovalDetector::new(local.clone(), network.clone());
-    let read_index = Arc::new(ReadIndex::new(local.clone(), network.clone(), log.clone()));
+    let read_index = Arc::new(ReadIndex::new(local.clone(), network.clone()));
     let timers =
         Arc::new(LeaderTimers::new(Arc::clone(&read_index), Arc::clone(&machine), log.clone()));
     let dead_leader = Arc::new(DeadLeaderDetector::new(local.clone(), network.clone()));
@@ -346,7 +365,9 @@ fn background_tasks(
     let LeaderClient { operations, network, removal, .. } = leader;
     let local = &operations.local;
     let mut tasks: Vec<BoxFuture<'static, ()>> = vec![
-        Box::pin(candidacy::run(local.clone())),
+        Box::pin(candidacy::run(local.clone(), Arc::clone(&network.copy))),
+        Box::pin(catch_up::run(local.clone(), network.clone())),
+        Box::pin(removed_members::run(local.clone(), network.clone())),
         Box::pin(heartbeat::run(operations.clone())),
         Box::pin(dead_leader.run(Arc::clone(removal))),
         Box::pin(silent_members::run(local.clone(), network.clone(), Arc::clone(removal))),

@@ -14,7 +14,7 @@ use openraft::storage::RaftLogReader;
 
 use crate::apply::state::SharedMachine;
 use crate::error::StartError;
-use crate::log::store::{LogStore, TOPIC};
+use crate::log::store::{LogStore, TOPIC, initial_state_key};
 use crate::protocol::proposal::EntryContent;
 use crate::protocol::version;
 use crate::state_machine::typed::{TypedMachine, check_types};
@@ -55,14 +55,14 @@ pub(super) async fn check(
     // result.
     if machine.store.current().is_none() {
         let typed = Arc::clone(typed);
-        let topic = topic.clone();
-        let key = |version: u32| format!("initial-state-{version}");
+        let log = log.clone();
         let keeping = move || {
-            let stored = |version| if is_blank { None } else { topic.metadata(&key(version)) };
+            let stored = |version| if is_blank { None } else { log.initial_state(version) };
             typed.keep_initial(&stored)
         };
         for (version, state) in machine.executor.blocking(keeping).await {
-            records.push((key(version), if state.len() <= PART { state } else { Vec::new() }));
+            let state = if state.len() <= PART { state } else { Vec::new() };
+            records.push((initial_state_key(version), state));
         }
     }
     if !records.is_empty() {

@@ -16,9 +16,11 @@ use super::releases::{self, Change, ReleaseRecord, StoredReleases};
 use crate::apply::preview::preview;
 use crate::consensus::Consensus;
 use crate::consensus::start::machine_record;
-use crate::error::{ConsensusError, StartError};
-use crate::protocol::version;
+use crate::error::{ConsensusError, SnapshotError, StartError};
+use crate::protocol::{version, wire};
+use crate::snapshot::{file, restore, stream};
 use crate::state_machine::{Rejected, kind};
+use crate::store::state::KeyNamespace;
 use crate::store::state::StateView;
 
 /// Returns the records that a stopped member will have after a recovery. Blocks.
@@ -32,6 +34,27 @@ pub fn surviving_releases(
     }
     preview(wal, state_dir, Arc::new(KvStore), |state| releases::records(state, None))
         .map_err(|source| StartError::Store { path: state_dir.join("store"), source })
+}
+
+/// Returns the releases in the backup that a restore has put into `state_dir`. Blocks.
+pub fn staged_releases(state_dir: &Path) -> Result<Vec<ReleaseRecord>, SnapshotError> {
+    let mut backup = file::open(&RealVfs, &restore::staged(state_dir))?;
+    let prefix = KeyNamespace::Application.key(&releases::record_key(""));
+    let mut found = Vec::new();
+    while backup.header.is_store
+        && let Some((key, value)) =
+            stream::read_entry(&mut backup.payload).map_err(SnapshotError::Input)?
+        && (key[..] < prefix[..] || key.starts_with(&prefix))
+    {
+        // Another state machine can use these keys for anything.
+        if let Some(name) = key.strip_prefix(&prefix[..])
+            && let Ok(record) = wire::decode::<ReleaseRecord>(&value)
+            && record.name.as_bytes() == name
+        {
+            found.push(record);
+        }
+    }
+    Ok(found)
 }
 
 #[doc(hidden)]
@@ -53,6 +76,10 @@ impl Consensus {
     pub async fn change_release(&self, name: &str, change: Change) -> Result<u64, ConsensusError> {
         self.require_releases()?;
         self.require_version(version::FOURTH, "releases need Octopii 0.1.2").await?;
+        // In an earlier cluster, the rollback before this change has had its effect.
+        if matches!(change, Change::Interrupt) && self.machine().version().number < change.since() {
+            return Ok(self.local_revision());
+        }
         let earlier = if self.has_rollouts() { None } else { change.for_fourth_version() };
         let Some(earlier) = earlier else {
             let need = match change.since() {

@@ -306,6 +306,8 @@ pub enum Change {
     TestedOrder(ReleaseOrder),
     /// Like `Cancel`, but the followers go back in batches.
     RollBack { ordered: u64, batch: Batch },
+    /// Tells the followers to stop the commands that they run for other versions.
+    Interrupt,
 }
 
 impl Change {
@@ -320,6 +322,7 @@ impl Change {
             Self::FollowerStatusV3 { .. } | Self::TestedOrder(_) | Self::RollBack { .. } => {
                 version::SIXTH
             }
+            Self::Interrupt => version::SEVENTH,
             _ => version::FOURTH,
         }
     }
@@ -384,7 +387,7 @@ fn list<T>(
         .collect()
 }
 
-fn record_key(name: &str) -> Vec<u8> {
+pub(super) fn record_key(name: &str) -> Vec<u8> {
     [b"hr", name.as_bytes()].concat()
 }
 

@@ -50,7 +50,7 @@ impl Consensus {
             return Ok(vec![false; leases.len()]);
         }
         // A timer is named by its revision, which would mean another lease to the leader.
-        if self.is_diverged() {
+        if self.check_trusted().is_err() {
             return Ok(vec![false; leases.len()]);
         }
         // The state of this node can be outdated. The leader then finds that a timer is cancelled.

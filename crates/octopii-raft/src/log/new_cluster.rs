@@ -3,6 +3,7 @@
 //! A request in the log's metadata stays until a start has carried it out. After a crash, the next
 //! start repeats the steps.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::UNIX_EPOCH;
 
@@ -23,6 +24,9 @@ use crate::protocol::wire;
 /// formed.
 const REQUEST: &str = "new-cluster";
 
+/// Key of the incarnation that a recovery has replaced.
+const RECOVERED: &str = "recovered-incarnation";
+
 /// Stores the request, and with it a new incarnation if there is one. Blocks.
 pub(crate) fn request(
     wal: &WriteAheadLog,
@@ -34,6 +38,11 @@ pub(crate) fn request(
     batch.set_metadata(&topic, REQUEST, wire::encode(&Some(addr)));
     batch.set_metadata(&topic, EARLIER_MEMBER, wire::encode(&None::<NodeId>));
     if let Some(incarnation) = incarnation {
+        // After a second request, the membership still has the first incarnation.
+        let is_repeated = metadata::<Option<Address>>(&topic, REQUEST)?.flatten().is_some();
+        if !is_repeated && let Some(replaced) = topic.metadata(INCARNATION) {
+            batch.set_metadata(&topic, RECOVERED, replaced);
+        }
         batch.set_metadata(&topic, INCARNATION, wire::encode(&incarnation));
     }
     wal.commit(batch).and_then(Ticket::wait).map_err(io::Error::other)
@@ -59,19 +68,21 @@ pub(crate) async fn begin(
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     let term = (known.unwrap_or(0) + 1).max(now.as_millis() as u64);
     let leader_id = LeaderId { term, node_id };
-    let index = last.map_or(0, |id| id.index + 1);
-    let nodes = std::collections::BTreeMap::from([(node_id, Member { addr, incarnation })]);
-    let membership = Membership::new(vec![[node_id].into()], nodes).map_err(io::Error::other)?;
-    let end = LogId { leader_id, index: index + 1 };
-    let entries = [
-        Entry { log_id: LogId { leader_id, index }, payload: EntryPayload::Membership(membership) },
-        Entry {
-            log_id: end,
-            payload: EntryPayload::Normal(EntryContent::SkipRevisions(
-                Some(now.as_micros() as u64),
-            )),
-        },
-    ];
+
+    // A recovery first removes the other members as an operator would, which ends their access.
+    let mut payloads = Vec::new();
+    for incarnation in metadata(&topic, RECOVERED)?.into_iter().chain([incarnation]) {
+        let nodes = BTreeMap::from([(node_id, Member { addr: addr.clone(), incarnation })]);
+        let membership = Membership::new(vec![[node_id].into()], nodes);
+        payloads.push(EntryPayload::Membership(membership.map_err(io::Error::other)?));
+    }
+    payloads.push(EntryPayload::Normal(EntryContent::SkipRevisions(Some(now.as_micros() as u64))));
+
+    let first = last.map_or(0, |id| id.index + 1);
+    let end = LogId { leader_id, index: first + payloads.len() as u64 - 1 };
+    let entries = (first..).zip(payloads);
+    let entries =
+        entries.map(|(index, payload)| Entry { log_id: LogId { leader_id, index }, payload });
     log.save_committed(Some(end)).await?;
     log.append(entries, IOFlushed::noop()).await?;
     // This also waits for the entries.

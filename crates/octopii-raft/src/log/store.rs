@@ -24,6 +24,7 @@ use octopii_wal::{Batch, Ticket, Topic, WriteAheadLog};
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, LogState, OptionalSend};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::log::entry;
 use crate::log::entry_cache::EntryCache;
@@ -68,6 +69,18 @@ struct LogContent {
     purged: Option<LogId>,
     cache: EntryCache,
     syncs: SyncWatch,
+}
+
+/// What a log has at an index.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum EntryDigest {
+    Purged,
+    Missing,
+    /// `checksum` is the CRC32C of the entry.
+    Stored {
+        id: WireLogId,
+        checksum: u32,
+    },
 }
 
 impl LogStore {
@@ -187,6 +200,28 @@ impl LogStore {
         })
     }
 
+    /// Returns what the log has at these `indexes`.
+    pub(crate) async fn digests(&self, indexes: &[u64]) -> io::Result<Vec<EntryDigest>> {
+        let mut digests = Vec::new();
+        for &index in indexes {
+            let found = self.shared.read(index, index.saturating_add(1), usize::MAX).await?.pop();
+            digests.push(match found {
+                Some(found) => EntryDigest::Stored {
+                    id: found.log_id.into(),
+                    checksum: crc32c::crc32c(&entry::encode(&found)),
+                },
+                None if index < self.shared.topic.first_index() => EntryDigest::Purged,
+                None => EntryDigest::Missing,
+            });
+        }
+        Ok(digests)
+    }
+
+    /// Returns the recorded initial state of this `version` of a replicated type.
+    pub(crate) fn initial_state(&self, version: u32) -> Option<Bytes> {
+        self.shared.topic.metadata(&initial_state_key(version))
+    }
+
     /// Writes the commit position if the log has an older one. This shortens the next start.
     pub(crate) async fn flush_committed(&self) {
         let mut batch = self.shared.wal.batch();
@@ -255,6 +290,10 @@ impl SharedLog {
         }
         Ok(entries)
     }
+}
+
+pub(crate) fn initial_state_key(version: u32) -> String {
+    format!("initial-state-{version}")
 }
 
 pub(super) fn metadata<T: serde::de::DeserializeOwned>(

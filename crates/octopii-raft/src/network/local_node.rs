@@ -1,5 +1,6 @@
 //! Identity and membership of this node, and the checks of requests from other members.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use octopii_rpc::{Code, Context, Status};
@@ -24,6 +25,8 @@ pub(crate) struct LocalNode {
     pub(crate) changes: ServerMetrics,
     /// A member of an earlier cluster that has called this node; see `earlier_cluster`.
     pub(crate) earlier_member: watch::Sender<Option<NodeId>>,
+    /// Whether a record outside the data directory shows that this node has been a member.
+    pub(crate) has_formed_before: Arc<AtomicBool>,
     /// Reason why consensus has stopped, where the core may know only that it was shut down.
     pub(crate) stop_reason: Arc<OnceLock<String>>,
 }
@@ -106,6 +109,11 @@ impl LocalNode {
     pub(crate) fn has_lost_its_log(&self) -> bool {
         self.earlier_member.borrow().is_some()
             && (!self.has_membership() || self.has_first_membership())
+    }
+
+    /// Returns whether nothing shows that this node has been a member before.
+    pub(crate) fn may_form(&self) -> bool {
+        !self.has_lost_its_log() && !self.has_formed_before.load(Ordering::Relaxed)
     }
 
     /// Returns an error if this node has formed a cluster beside an earlier one.

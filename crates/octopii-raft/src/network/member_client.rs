@@ -30,10 +30,11 @@ use crate::config::RaftConfig;
 use crate::log::store::LogStore;
 use crate::log::sync_watch::LONGEST_ELECTION;
 use crate::network::commit_notice::merge_notices;
+use crate::network::copy_guard::CopyGuard;
 use crate::network::differences::RevisionDifferences;
 use crate::network::failures::MemberFailures;
 use crate::network::message::{
-    self, AppendPosition, AppendReply, AppendRequest, MemberRequest, RequestHeader,
+    self, AppendPosition, AppendReply, AppendRequest, LogSummary, MemberRequest, RequestHeader,
 };
 use crate::network::snapshot_transfer::SnapshotTransfer;
 use crate::protocol::member::Member;
@@ -41,7 +42,7 @@ use crate::protocol::muting::{polled_with, unmute};
 use crate::protocol::types::{
     DataMetrics, LeaderId, LogId, Membership, ServerMetrics, TypeConfig, Vote,
 };
-use crate::protocol::wire;
+use crate::protocol::wire::{self, WireVote};
 use crate::snapshot::store::SnapshotData;
 use crate::stats::describe_reversion;
 
@@ -68,6 +69,7 @@ pub(crate) struct MemberNetwork {
     pub(crate) config: Arc<RaftConfig>,
     pub(crate) machine: Arc<SharedMachine>,
     pub(crate) log: LogStore,
+    pub(crate) copy: Arc<CopyGuard>,
     pub(crate) failures: Arc<MemberFailures>,
     pub(crate) differences: Arc<RevisionDifferences>,
     pub(crate) counters: Arc<crate::stats::ConsensusCounters>,
@@ -176,19 +178,25 @@ impl MemberClient {
                 let invalid = "invalid answer from the member: it reports a conflict before the \
                     first entry of the Raft log";
                 let log_id = previous.ok_or_else(|| NetworkError::from_string(invalid))?;
-                self.check_for_reversion(log_id);
+                self.check_for_reversion(log_id).await;
                 Err(AppendError::Conflict { log_id, hint: None })
             }
         })
     }
 
     /// Reports the member if it has acknowledged the entry that is now `missing` from its log.
-    fn check_for_reversion(&self, missing: LogId) {
+    async fn check_for_reversion(&self, missing: LogId) {
         let id = self.target;
         let matched =
             |metrics: &DataMetrics| *metrics.borrow_watched().replication.as_ref()?.get(&id)?;
         let acknowledged = self.network.data_metrics.get().and_then(matched);
         if acknowledged.is_none_or(|last| last.index < missing.index) {
+            return;
+        }
+        // A node that knows of its loss does no harm.
+        let limit = self.network.check_time();
+        let asking = self.network.call(id, &self.member, message::LOG_SUMMARY, (), limit);
+        if Box::pin(asking).await.is_ok_and(|summary: LogSummary| summary.is_copy) {
             return;
         }
         if self.network.failures.record_reversion(id, self.member.incarnation) {
@@ -203,6 +211,10 @@ impl MemberClient {
         request: VoteRequest<TypeConfig>,
         deadline: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // A transfer of the leadership starts an election even if elections are turned off.
+        if !self.network.may_elect(request.last_log_id) {
+            return Err(retry_later("this node may not vote for its own log"));
+        }
         let body = message::VoteRequest {
             vote: request.vote.into(),
             last: request.last_log_id.map(Into::into),
@@ -251,6 +263,16 @@ impl MemberNetwork {
     /// Returns whether this member has had no sign of a quorum for longer than an election takes.
     pub(crate) fn has_lost_quorum(&self) -> bool {
         self.counters.has_lost_quorum.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether this node may vote for a log that ends with `last`.
+    pub(crate) fn may_elect(&self, last: Option<LogId>) -> bool {
+        self.copy.may_elect(last) && !self.machine.has_lost_writes()
+    }
+
+    /// Returns the durable vote of this node, unless it may have forgotten a later one.
+    pub(crate) fn trusted_vote(&self) -> Option<WireVote> {
+        self.log.vote().filter(|vote| self.copy.is_current(vote)).map(Into::into)
     }
 
     pub(crate) fn header(&self, to: NodeId, member: &Member) -> RequestHeader {

@@ -4,6 +4,7 @@
 //! [`RequestHeader`]. Requests with the application's bytes have a format of their own, which
 //! avoids copying those bytes field by field. All other messages use bincode.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
 
 use crate::log::entry;
+use crate::protocol::member::Member;
 use crate::protocol::proposal::{Command, CommandOutcome, decode_batch, encode_batch, take_part};
 use crate::protocol::types::TypeConfig;
 use crate::protocol::version::SupportedVersions;
@@ -82,6 +84,13 @@ pub(crate) const VIEW: &str = "raft.view";
 /// Compares two states: the sender's [`RevisionSample`] → the receiver's at the same index, if it
 /// remembers that entry.
 pub(crate) const COMPARE: &str = "raft.compare_revisions";
+/// Asks a voter how far its log is: `()` → [`LogSummary`].
+pub(crate) const LOG_SUMMARY: &str = "raft.log_summary";
+/// Asks the leader for some of its entries: its vote and their indexes → an `EntryDigest` for
+/// each, or for none if it no longer leads with that vote.
+pub(crate) const DIGESTS: &str = "raft.entry_digests";
+/// Asks for the recorded initial state of a replicated type: its version → the state, or no bytes.
+pub(crate) const INITIAL_STATE: &str = "raft.initial_state";
 
 /// The last entry of a voter that finds the leader gone. `None` if the voter does not.
 pub(crate) type LeaderGoneReply = Option<WireLogId>;
@@ -206,6 +215,16 @@ pub(crate) struct RevisionSample {
     pub(crate) epoch: u64,
     /// Whether the member has stopped answering from its state.
     pub(crate) is_diverged: bool,
+}
+
+/// What a voter tells a node that was started from a copy.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct LogSummary {
+    pub(crate) is_copy: bool,
+    pub(crate) is_leader: bool,
+    pub(crate) vote: WireVote,
+    pub(crate) last: Option<WireLogId>,
+    pub(crate) voters: BTreeMap<NodeId, Member>,
 }
 
 /// Result of an attempt to raise the cluster version.

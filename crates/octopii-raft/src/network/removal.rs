@@ -103,10 +103,16 @@ impl RemovalDetector {
     /// Returns whether this node has been removed. If no leader has sent a request recently, asks
     /// the other members, which takes up to a second.
     pub(crate) async fn check(&self) -> bool {
+        if self.last_leader_request().is_some_and(|at| at.elapsed() < self.leader_timeout()) {
+            return self.is_removed();
+        }
+        self.ask().await
+    }
+
+    /// Like [`check`](Self::check), even if a leader has called a moment ago.
+    pub(crate) async fn ask(&self) -> bool {
         let mut request = self.last_leader_request.subscribe();
-        let has_leader =
-            request.borrow_and_update().is_some_and(|at| at.elapsed() < self.leader_timeout());
-        if has_leader || self.is_removed() || self.local.raft.is_leader() {
+        if self.is_removed() || self.local.raft.is_leader() {
             return self.is_removed();
         }
         let own_membership = tokio::select! {

@@ -19,6 +19,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep};
 
 use crate::apply::headroom::SHORT;
+use crate::apply::state::DISPUTED;
 use crate::apply::state::DIVERGED;
 use crate::network::member_client::{MemberClient, MemberNetwork, NO_ROOM, retry_later};
 use crate::network::message;
@@ -56,7 +57,20 @@ impl MemberClient {
         option: &RPCOption,
     ) -> Result<Vote, RPCError<TypeConfig>> {
         let goal = snapshot.meta.last_log_id;
-        if self.snapshot.is_idle() {
+        if self.snapshot.is_idle() && self.network.is_disputed() {
+            // The member gets no snapshot, but a repair can have fetched one meanwhile.
+            let probe = AppendEntriesRequest {
+                vote,
+                prev_log_id: goal,
+                entries: Vec::new(),
+                leader_commit: goal,
+            };
+            return match self.append(probe, None, option).await? {
+                Ok(accepted) if accepted >= goal => Ok(vote),
+                Err(AppendError::HigherVote(higher)) => Ok(higher),
+                _ => Err(retry_later(DISPUTED)),
+            };
+        } else if self.snapshot.is_idle() {
             self.start_transfer(vote, snapshot)?;
         } else {
             // A checkpoint keeps files that the store would delete.

@@ -23,8 +23,11 @@ pub(crate) const FIFTH: u32 = 5;
 /// Version of Octopii 0.1.4.
 pub(crate) const SIXTH: u32 = 6;
 
+/// Version of Octopii 0.2.0.
+pub(crate) const SEVENTH: u32 = 7;
+
 /// Newest version that this program supports.
-pub(crate) const LATEST: u32 = SIXTH;
+pub(crate) const LATEST: u32 = SEVENTH;
 
 /// The version that a cluster uses. Its encoding is frozen, so that every program can name a
 /// version that it lacks.

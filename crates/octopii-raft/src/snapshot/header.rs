@@ -1,12 +1,15 @@
 //! Start of a snapshot: the part of the replicated state that belongs to consensus.
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
+use octopii_transport::NodeId;
+
 use crate::error::SnapshotError;
 use crate::protocol::session::SessionTable;
-use crate::protocol::types::SnapshotMeta;
+use crate::protocol::types::{Membership, SnapshotMeta};
 use crate::protocol::version::{self, ClusterVersion};
 use crate::protocol::wire::{self, WireSnapshotMeta, read_array, read_bytes};
 
@@ -31,6 +34,8 @@ pub(crate) struct SnapshotHeader {
     pub(crate) sessions: SessionTable,
     /// Distinguishes this cluster from others of the same authority. 0 before cluster version 4.
     pub(crate) formation: u64,
+    /// Nodes that have been removed, and not added again. Empty before cluster version 7.
+    pub(crate) removed: Arc<BTreeSet<NodeId>>,
 }
 
 impl Default for SnapshotHeader {
@@ -42,6 +47,7 @@ impl Default for SnapshotHeader {
             is_store: false,
             sessions: SessionTable::default(),
             formation: 0,
+            removed: Arc::default(),
         }
     }
 }
@@ -50,6 +56,25 @@ impl SnapshotHeader {
     /// Returns the index of the last log entry that the state contains.
     pub(crate) fn last_index(&self) -> Option<u64> {
         self.meta.last_log_id.map(|id| id.index)
+    }
+
+    /// Records who leaves or returns with the `next` membership.
+    pub(crate) fn record_removals(&mut self, next: &Membership) {
+        if self.version.number < version::SEVENTH {
+            return;
+        }
+        let before = &self.meta.last_membership;
+        // A restore keeps no member, but nobody has withdrawn their access.
+        let is_restore = before.nodes().all(|(id, member)| {
+            next.get_node(id).is_none_or(|it| it.incarnation != member.incarnation)
+        });
+
+        let mut removed = BTreeSet::clone(&self.removed);
+        if !is_restore {
+            removed.extend(before.nodes().map(|(id, _)| *id));
+        }
+        removed.retain(|id| next.get_node(id).is_none());
+        self.removed = Arc::new(removed);
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -72,6 +97,11 @@ impl SnapshotHeader {
         if self.version.number >= version::FOURTH {
             self.sessions.write_positions(&mut out);
             out.extend(self.formation.to_le_bytes());
+        }
+        if self.version.number >= version::SEVENTH {
+            let removed = wire::encode(&*self.removed);
+            out.extend((removed.len() as u64).to_le_bytes());
+            out.extend(removed);
         }
         out
     }
@@ -100,6 +130,10 @@ impl SnapshotHeader {
         if version >= version::FOURTH {
             header.sessions.read_positions(from).map_err(io)?;
             header.formation = u64::from_le_bytes(read_array(from).map_err(io)?);
+        }
+        if version >= version::SEVENTH {
+            header.removed =
+                Arc::new(read_bytes(from).and_then(|bytes| wire::decode(&bytes)).map_err(io)?);
         }
         Ok(header)
     }

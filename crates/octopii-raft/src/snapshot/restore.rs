@@ -1,7 +1,7 @@
 //! Starts a new cluster from a backup, or from the survivor of a lost majority. All functions block
 //! the thread, and consensus must not run on their directory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
@@ -16,6 +16,11 @@ use crate::snapshot::file;
 use crate::snapshot::header::{SnapshotHeader, has_magic};
 use crate::snapshot::store::{path_of, position, read_meta};
 use crate::snapshot::stream::read_entry;
+
+/// Returns the file that exists until a restore has succeeded. A new node refuses to start with it.
+fn unfinished(state_dir: &Path) -> PathBuf {
+    state_dir.join("backup.tmp")
+}
 
 pub(crate) fn staged(state_dir: &Path) -> PathBuf {
     state_dir.join("backup")
@@ -64,18 +69,17 @@ pub fn stage_backup(
     state_dir: &Path,
     backup: &mut dyn Read,
 ) -> Result<u64, SnapshotError> {
-    let temporary = state_dir.join("backup.tmp");
+    let temporary = unfinished(state_dir);
     let io = |source| SnapshotError::Io { path: temporary.clone(), source };
     let mut read = |len| {
         let mut part = Vec::new();
         backup.take(len).read_to_end(&mut part).map(|_| part).map_err(SnapshotError::Input)
     };
     create_dir_all_durable(vfs, state_dir).map_err(io)?;
-    // An interrupted attempt leaves this file, and a new node refuses to start with it. If it
-    // cannot be removed, creating it fails.
+    // If the file of an earlier attempt cannot be removed, creating it fails.
     let _ = vfs.remove_file(&temporary);
+    let file = vfs.open(&temporary, OpenMode::CreateNew).map_err(io)?;
     let mut copy = || {
-        let file = vfs.open(&temporary, OpenMode::CreateNew).map_err(io)?;
         let mut part = read(4096)?;
         let mut at = 0;
         check_head(&part)?;
@@ -88,11 +92,22 @@ pub fn stage_backup(
     };
     let verified = copy().and_then(|()| file::open(vfs, &temporary));
     // The first error is the cause.
-    let revision = verified.inspect_err(|_| drop(vfs.remove_file(&temporary)))?.header.revision;
+    let revision = verified.inspect_err(|_| drop(file.set_len(0)))?.header.revision;
     vfs.rename(&temporary, &staged(state_dir))
         .and_then(|()| vfs.sync_dir(state_dir))
         .map_err(io)?;
     Ok(revision)
+}
+
+/// Turns a successful [`stage_backup`] into an unfinished one.
+pub fn unstage_backup(vfs: &dyn Vfs, state_dir: &Path) -> Result<(), StartError> {
+    vfs.rename(&staged(state_dir), &unfinished(state_dir))?;
+    Ok(vfs.sync_dir(state_dir)?)
+}
+
+/// Returns whether the next start adopts a backup.
+pub fn has_staged_backup(vfs: &dyn Vfs, state_dir: &Path) -> bool {
+    vfs.metadata(&staged(state_dir)).is_ok()
 }
 
 /// Returns the mark of the backup that [`stage_backup`] has put into `state_dir`. Returns `None`
@@ -163,6 +178,8 @@ pub struct Survivor {
     pub last_log: Option<u64>,
     /// Members of the cluster, with this one.
     pub members: BTreeMap<NodeId, Address>,
+    /// Those of them that vote.
+    pub voters: BTreeSet<NodeId>,
     /// A member of an earlier cluster that has called this node; see [`StartError::SecondCluster`].
     pub earlier_member: Option<NodeId>,
     /// Whether its state has diverged from that of the majority. A recovery makes that state the
@@ -188,10 +205,11 @@ impl Survivor {
         }
         let members = membership.iter().flat_map(|membership| membership.nodes());
         let members = members.map(|(id, member)| (*id, member.addr.clone())).collect();
+        let voters = membership.iter().flat_map(|membership| membership.voter_ids()).collect();
         let earlier_member = new_cluster::earlier_member(wal)?;
         let is_diverged = has_marker(vfs, &divergence_marker(state_dir))?;
         let is_disputed = has_marker(vfs, &dispute_marker(state_dir))?;
-        Ok(Self { last_log, members, earlier_member, is_diverged, is_disputed })
+        Ok(Self { last_log, members, voters, earlier_member, is_diverged, is_disputed })
     }
 
     /// Makes the node the only member of a new cluster at its next start, with the address `addr`.

@@ -63,6 +63,11 @@ pub trait TypedMachine: Send + Sync {
         Vec::new()
     }
 
+    /// Returns the numbers of the versions of this program.
+    fn version_numbers(&self) -> Vec<u32> {
+        Vec::new()
+    }
+
     /// Replaces the state by a snapshot in `types`. The inner error means that it does not fit this
     /// program.
     fn restore(&self, types: &[u8], snapshot: &mut dyn Read) -> io::Result<Result<(), String>>;

@@ -118,9 +118,10 @@ async fn member_that_has_lost_acknowledged_entries_is_reported_and_catches_up() 
     assert!(leading.consensus.member_faults().reverted.is_empty());
     member.stop().await;
 
-    let endpoint = cluster.bind(id).await;
-    let consensus = cluster.open_in(Path::new("/copy"), &endpoint, cluster.machine()).await;
-    check(&Node { id, endpoint, consensus: consensus.unwrap() }, 0..10).await;
+    // Unlike a copy, a volume that is rolled back does not know of its loss.
+    cluster.roll_back(id, Path::new("/copy"));
+    let member = cluster.start(id).await;
+    check(&member, 0..10).await;
     assert_eq!(leading.consensus.member_faults().reverted, [id].into());
     let events = leading.endpoint.monitor().events();
     assert_eq!(events.iter().filter(|event| event.kind == EventKind::Reverted).count(), 1);

@@ -293,6 +293,19 @@ impl Cluster {
         }
     }
 
+    /// Replaces the files of a node with those in `copy`. Its directories keep their inodes.
+    pub(crate) fn roll_back(&self, id: NodeId, copy: &Path) {
+        let (disk, dir) = (self.simulated_disk(), self.dir_of(id));
+        for (path, _) in disk.contents().iter().filter(|(path, _)| path.starts_with(&dir)) {
+            disk.vfs().remove_file(path).unwrap();
+        }
+        for (path, content) in disk.contents() {
+            if let Ok(relative) = path.strip_prefix(copy) {
+                disk.add(&dir.join(relative), &content);
+            }
+        }
+    }
+
     fn simulated_disk(&self) -> &SimDisk {
         let Disk::Simulated(disk) = &self.disk else { panic!("the cluster has real files") };
         disk

@@ -290,7 +290,7 @@ async fn follower_with_another_vote_does_not_confirm_its_read() {
         follower.stop().await;
     }
     match read(1000).await {
-        ReadReply::Failed(causes) => assert!(causes.contains(&format!("node {own}: ")), "{causes}"),
+        ReadReply::Failed(causes) => assert!(causes.contains(&format!("node {own}")), "{causes}"),
         other => assert!(matches!(other, ReadReply::NotLeader), "{other:?}"),
     }
 }

@@ -64,9 +64,9 @@ async fn version_rises_only_when_every_member_supports_it() {
     let nodes = [first, cluster.start(2).await];
     nodes[1].put("k", "w").await.unwrap();
     nodes[0].consensus.remove(3).await.unwrap();
-    eventually("the upgrade", async || nodes.each_ref().map(version) == [6, 6]).await;
+    eventually("the upgrade", async || nodes.each_ref().map(version) == [7, 7]).await;
     // A node that has started without data has no older version to return to.
-    eventually("the first version", async || has_logged(&nodes[0], "version is 6")).await;
+    eventually("the first version", async || has_logged(&nodes[0], "version is 7")).await;
     eventually("the rise", async || has_logged(&nodes[1], "has risen from 2")).await;
     assert!(!has_logged(&nodes[0], "has risen"));
 }
@@ -83,7 +83,7 @@ async fn older_joiner_is_refused_also_after_a_restart() {
     node.stop().await;
 
     let node = cluster.start(1).await;
-    assert_eq!(version(&node), 6, "only the store has the version");
+    assert_eq!(version(&node), 7, "only the store has the version");
     let (older, _server) = older_node(&mut cluster, 2).await;
     let error = node.consensus.add_learner(2, older.local_addr()).await.unwrap_err();
     assert!(
@@ -101,7 +101,7 @@ async fn invalid_and_later_commands_do_not_reach_the_log() {
     node.put("k", "v").await.unwrap();
     let applied = node.consensus.current_revision().await.map(|_| node.consensus.status().last_log);
     for (command, expected) in
-        [(vec![99], "not a key-value"), (vec![128 + 7, 0], "needs cluster version 7")]
+        [(vec![99], "not a key-value"), (vec![128 + 8, 0], "needs cluster version 8")]
     {
         let error = node.consensus.propose(command).await.unwrap_err();
         assert!(

@@ -360,8 +360,7 @@ fn the_descriptions_of_all_methods_are_limited() {
     );
 }
 
-#[derive(Deserialize)]
-#[expect(dead_code, reason = "only its description is used")]
+#[derive(Serialize, Deserialize)]
 struct Wide<T> {
     a: Box<T>,
     b: Box<T>,

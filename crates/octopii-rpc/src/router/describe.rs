@@ -85,7 +85,7 @@ impl Router {
 
     /// Registers [`METHODS`], which describes itself and every method registered so far. Clients
     /// check their types before they call one of these methods, and can send the values that
-    /// bincode cannot carry.
+    /// bincode cannot carry. [`Server::spawn`](crate::Server::spawn) calls this for you.
     ///
     /// # The check of types
     ///
@@ -101,7 +101,8 @@ impl Router {
     /// - The check refuses other types, a field with data or a variant that the receiver does not
     ///   have, a new name without `#[serde(alias)]`, moved fields of a request, and an omitted
     ///   field of a tuple.
-    /// - The check skips raw bytes, JSON, and peers without reflection.
+    /// - The check skips raw bytes, and peers without reflection. In JSON, it only refuses the
+    ///   unknown fields of a request, outside the types that reflection does not see into.
     ///
     /// Without [`service!`](crate::service!) or [`describe_response`](Self::describe_response), a
     /// client does not know the type of the response in advance. A response that does not fit then
@@ -112,14 +113,21 @@ impl Router {
     /// so serde decides there:
     ///
     /// - An untagged enum arrives as the first variant that accepts its content.
-    /// - serde drops unknown fields. `service!` detects the loss and fails the call. With
-    ///   [`register`](Self::register), add `#[serde(deny_unknown_fields)]` to get the same
-    ///   protection.
+    /// - serde drops unknown fields. The server detects the loss by serializing the request again,
+    ///   and fails the call. So a field there cannot have `skip_serializing` or an `alias`.
     /// - An old server refuses a new field, unless it has `skip_serializing_if`.
     /// - A renamed field or a new untagged variant can look like an added field. An old caller of
     ///   an `extensible` service then gets `None` or another variant, and no error. Keep the old
     ///   name with `#[serde(rename)]`, and add variants only to enums with a tag.
     pub fn with_reflection(&mut self) -> &mut Self {
+        let layers = std::mem::take(&mut self.layers);
+        self.register_reflection();
+        self.layers = layers;
+        self.is_reflected = true;
+        self
+    }
+
+    fn register_reflection(&mut self) -> &mut Self {
         // Every typed call begins with the check of its types.
         self.require(METHODS, Right::Connect)
             .require(SCHEMA, Right::Connect)

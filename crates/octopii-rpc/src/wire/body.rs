@@ -61,6 +61,7 @@ pub(crate) struct BodyFormat {
     pub(crate) reencode: Option<ReencodeFn>,
     /// For the request of a service, the names of its arguments.
     pub(crate) arguments: Option<&'static [&'static str]>,
+    pub(crate) is_request: bool,
 }
 
 impl BodyFormat {
@@ -69,14 +70,29 @@ impl BodyFormat {
             return SelfDescribing::decode_whole(&body[MARK.len()..], self.reencode);
         }
 
+        if self.is_request && self.encoding == Encoding::Json && body.contains(&b'{') {
+            refuse_unknown_fields::<T>(body)?;
+        }
         let decoded = self.encoding.decode(body);
         match (decoded, self.arguments) {
             (Err(error), Some(names)) if self.encoding == Encoding::Json => {
-                let adapted = arguments::adapt_json(body, names);
-                adapted.and_then(|body| self.encoding.decode(&body).ok()).ok_or(error)
+                let Some(adapted) = arguments::adapt_json(body, names) else { return Err(error) };
+                refuse_unknown_fields::<T>(&adapted)?;
+                self.encoding.decode(&adapted).or(Err(error))
             }
             (decoded, _) => decoded,
         }
+    }
+}
+
+/// Fails if a struct inside `T` would ignore a field of `json` that is not null. Leaves all other
+/// faults to the decoder of JSON.
+fn refuse_unknown_fields<T: DeserializeOwned>(json: &[u8]) -> Result<(), CodecError> {
+    let value = Encoding::Json.decode::<serde_json::Value>(json);
+    let Ok(named) = value.and_then(|value| SelfDescribing::encode(&value)) else { return Ok(()) };
+    match SelfDescribing::decode_whole::<T>(&named, None) {
+        Err(loss) if SelfDescribing::decode::<T>(&named).is_ok() => Err(loss),
+        _ => Ok(()),
     }
 }
 

@@ -104,7 +104,11 @@ async fn an_older_server_takes_further_arguments_while_they_are_none() {
         assert_eq!(new.none(None).await.unwrap(), "");
         assert_eq!(new.one("ann".into(), None, None).await.unwrap(), "\"ann\"");
         let two = new.two(NewKey { item: 1, store: 0 }, None, None).await;
-        assert_eq!(two.unwrap(), "OldKey { item: 1 } None");
+        match encoding {
+            // The server cannot know that 0 is the default of the further field.
+            Encoding::Json => assert!(two.unwrap_err().message.contains("no field \"store\"")),
+            _ => assert_eq!(two.unwrap(), "OldKey { item: 1 } None"),
+        }
         assert_eq!(new.spread(1, Some(2)).await.unwrap(), "(1, Some(2))");
         for refused in [new.none(Some(0)).await, new.required("ann".into(), 0).await] {
             assert_eq!(refused.unwrap_err().code, Code::InvalidArgument);

@@ -98,7 +98,10 @@ async fn any_call_moves_after_a_refusal_before_its_handler() {
             });
         }
         if at == 1 {
-            router.intercept(|_| Err(Status::new(Code::ResourceExhausted, "over the quota")));
+            router.intercept(|context| match &*context.method {
+                "who" => Ok(()),
+                _ => Err(Status::new(Code::ResourceExhausted, "over the quota")),
+            });
         }
     })
     .await;

@@ -134,7 +134,10 @@ struct Log(Arc<Mutex<String>>);
 
 impl std::io::Write for Log {
     fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().push_str(&String::from_utf8_lossy(line));
+        let text = String::from_utf8_lossy(line);
+        if !text.contains("octopii.types") {
+            self.0.lock().push_str(&text);
+        }
         Ok(line.len())
     }
     fn flush(&mut self) -> std::io::Result<()> {
@@ -177,7 +180,8 @@ async fn a_call_that_a_layer_has_refused_never_starts_later() {
     let (queue, mut queued) = tokio::sync::mpsc::unbounded_channel();
     let Link { client, to, .. } = &Link::new(|router| {
         router.register("book", |_: Context, (): ()| async { Ok(()) });
-        router.layer(layer_fn(|inner: octopii_rpc::HandlerService| {
+        let queue = queue.clone();
+        router.layer(layer_fn(move |inner: octopii_rpc::HandlerService| {
             let queue = queue.clone();
             tower::service_fn(move |request| {
                 queue.send((inner.clone(), request)).unwrap();
@@ -191,4 +195,20 @@ async fn a_call_that_a_layer_has_refused_never_starts_later() {
     );
     let (mut inner, request) = queued.recv().await.unwrap();
     assert_eq!(inner.call(request).await.unwrap_err().code, Code::Cancelled);
+}
+
+#[simulated]
+async fn a_check_covers_the_handlers_after_it() {
+    let Link { client, to, .. } = &Link::new(|router| {
+        router.intercept(|context| match &*context.method {
+            "log_in" => Ok(()),
+            _ => Err(Status::new(Code::PermissionDenied, "log in first")),
+        });
+        for method in ["log_in", "salary"] {
+            router.register(method, |_: Context, (): ()| async { Ok(1u64) });
+        }
+    });
+    assert_eq!(client.call::<_, u64>(to, "log_in", &(), SOON).await, Ok(1));
+    let refused = client.call::<_, u64>(to, "salary", &(), SOON).await;
+    assert_eq!(refused.unwrap_err().code, Code::PermissionDenied);
 }

@@ -37,7 +37,7 @@ async fn drain_finishes_active_calls_and_refuses_new_ones() {
         .collect();
     eventually("all calls run", async || server.active_calls() == 10).await;
     assert_eq!(server.drain(Duration::from_millis(100)).await, 10, "the calls still wait");
-    let status = client.call::<_, u64>(to, "gated", &0, SOON).await.unwrap_err();
+    let status = client.call::<_, u64>(to, "gated", &0u64, SOON).await.unwrap_err();
     assert_eq!((status.code, status.advice), (Code::Unavailable, Advice::Elsewhere));
     assert!(!status.is_retryable_here());
     gate.add_permits(10);

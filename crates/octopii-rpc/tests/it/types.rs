@@ -57,7 +57,7 @@ impl bank::Service for Bank {
 }
 
 /// Serves methods that return their request. Counts the calls of `same`.
-fn serve_bank(endpoint: &Endpoint, reflection: bool) -> (Server, Arc<AtomicU64>) {
+fn serve_bank(endpoint: &Endpoint) -> (Server, Arc<AtomicU64>) {
     let calls = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&calls);
     let server = serve(endpoint, ServerOptions::default(), |router: &mut Router| {
@@ -77,9 +77,6 @@ fn serve_bank(endpoint: &Endpoint, reflection: bool) -> (Server, Arc<AtomicU64>)
             .register_server_stream("count", |_: Context, n: u64| async move {
                 Ok(stream::iter((0..n).map(Ok)))
             });
-        if reflection {
-            router.with_reflection();
-        }
     });
     (server, calls)
 }
@@ -94,7 +91,7 @@ fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, Status>, parts: &[&str]
 #[simulated]
 async fn a_wrong_request_type_is_an_error() {
     let (a, b) = pair();
-    let (_server, calls) = serve_bank(&b, true);
+    let (_server, calls) = serve_bank(&b);
     let (client, to) = (Client::new(&a, StreamKind::Rpc), b.local_addr());
     for _ in 0..2 {
         let outcome = client.call::<_, u64>(to, "same", &700, SOON).await;
@@ -126,7 +123,7 @@ async fn fields_and_elements_of_a_request_are_checked() {
         note: Option<u64>,
     }
     let (a, b) = pair();
-    let (_server, _) = serve_bank(&b, true);
+    let (_server, _) = serve_bank(&b);
     let (client, to) = (Client::new(&a, StreamKind::Rpc), b.local_addr());
     let mine = |note| Mine { from: "a", to: "b", amount: 7, note };
     assert_eq!(client.call::<_, u64>(to, "bank.book", &mine(None), SOON).await.unwrap(), 7);
@@ -161,7 +158,7 @@ async fn a_variant_with_another_number_travels_by_its_name() {
         }
     }
     let (a, b) = pair();
-    let (_server, _) = serve_bank(&b, true);
+    let (_server, _) = serve_bank(&b);
     let (client, to) = (Client::new(&a, StreamKind::Rpc), b.local_addr());
     let outcome = client.call::<_, Order>(to, "bank.order", &older::Order::Stop(1), SOON).await;
     assert_eq!(outcome, Ok(Order::Stop(1)));
@@ -178,7 +175,7 @@ async fn a_variant_with_another_number_travels_by_its_name() {
 #[simulated]
 async fn a_wrong_response_type_is_an_error_before_the_call() {
     let (a, b) = pair();
-    let (_server, _) = serve_bank(&b, true);
+    let (_server, _) = serve_bank(&b);
     let (client, to) = (Client::new(&a, StreamKind::Rpc), b.local_addr());
     let payment = Payment { from: "a".into(), to: "b".into(), amount: 7, note: Some(1) };
     for outcome in [
@@ -196,7 +193,7 @@ async fn a_wrong_response_type_is_an_error_before_the_call() {
 #[simulated]
 async fn calls_with_the_same_encoding_pass() {
     let (a, b) = pair();
-    let (_server, calls) = serve_bank(&b, true);
+    let (_server, calls) = serve_bank(&b);
     let (client, to) = (Client::new(&a, StreamKind::Rpc), b.local_addr());
     #[derive(Serialize)]
     struct Wrapped<'a>(&'a u64);
@@ -217,11 +214,6 @@ async fn calls_with_the_same_encoding_pass() {
         client.call_raw(to, "same", Bincode::encode(&700).unwrap().into(), SOON).await.unwrap();
     assert_eq!(Bincode::decode::<u64>(&raw).unwrap(), 1400, "raw bytes are not checked");
     assert_eq!(calls.load(Ordering::SeqCst), 2);
-
-    let (c, d) = pair();
-    let (_server, _) = serve_bank(&d, false);
-    let silent = Client::new(&c, StreamKind::Rpc);
-    assert_eq!(silent.call::<_, u64>(d.local_addr(), "same", &700, SOON).await.unwrap(), 1400);
 }
 
 /// The check compares `Serialize` of the caller with `Deserialize` of the peer.

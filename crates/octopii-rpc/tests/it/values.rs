@@ -161,8 +161,11 @@ async fn a_response_that_needs_names_prevents_a_call_without_them() {
 async fn the_error_of_an_old_server_for_a_json_value_gets_the_remedy() {
     let Link { client, to, .. } = &Link::new(|router| {
         with_old_reflection(router.register("store", |_: Context, _: Value| async { Ok(()) }));
-        router.register_raw("store", |_, _| async {
-            Err(Status::new(Code::InvalidArgument, "cannot decode: Serde(AnyNotSupported)"))
+        router.intercept(|context| match &*context.method {
+            "store" => {
+                Err(Status::new(Code::InvalidArgument, "cannot decode: Serde(AnyNotSupported)"))
+            }
+            _ => Ok(()),
         });
     });
     let status =
@@ -241,10 +244,10 @@ async fn bincode_that_begins_like_a_self_describing_body_is_not_taken_for_one() 
     );
     // Nodes of different releases exchange this mark.
     let Link { client, to, .. } = &Link::new(|router| {
-        router.register("get", |_: Context, (): ()| async { Ok(0u8) }).with_reflection();
-        router.register_raw("get", |_, _| async {
-            Ok(Bytes::from_static(b"\xffnamed\xfe\x01\xe0\x00"))
-        });
+        router.register("get", |_: Context, (): ()| async { Ok(0u8) });
+        router.layer(tower::util::MapResponseLayer::new(|_| {
+            octopii_rpc::Reply::Whole(Bytes::from_static(b"\xffnamed\xfe\x01\xe0\x00"))
+        }));
     });
     assert_eq!(client.call(to, "get", &(), SOON).await, Ok(224u8));
 }

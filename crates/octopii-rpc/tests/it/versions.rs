@@ -16,7 +16,7 @@ use crate::values::Link;
 /// Sends requests to a method that takes `T`. Returns the outcome of the last one.
 async fn request<T>(values: &[impl Serialize + Sync]) -> Result<String, Status>
 where
-    T: Debug + DeserializeOwned + Send + 'static,
+    T: Debug + Serialize + DeserializeOwned + Send + 'static,
 {
     let Link { client, to, .. } = &Link::new(|router| {
         router
@@ -72,7 +72,7 @@ async fn a_field_can_be_added_but_its_data_is_not_dropped() {
 
 #[simulated]
 async fn another_field_or_variant_at_the_same_position_is_an_error() {
-    #[derive(Debug, Default, Deserialize)]
+    #[derive(Debug, Default, Serialize, Deserialize)]
     #[serde(default)]
     struct Euros {
         euros: u32,
@@ -86,7 +86,7 @@ async fn another_field_or_variant_at_the_same_position_is_an_error() {
     enum Before {
         Deposit(u32),
     }
-    #[derive(Debug, PartialEq, Deserialize)]
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
     enum After {
         Withdraw(u32),
     }
@@ -115,7 +115,7 @@ async fn variants_of_an_open_enum_are_matched_by_name() {
     enum Before {
         Stop,
     }
-    #[derive(Debug, Deserialize)]
+    #[derive(Debug, Serialize, Deserialize)]
     enum After {
         Start,
         Stop,
@@ -201,7 +201,8 @@ async fn a_call_fails_if_its_types_do_not_arrive() {
         let is_broken = Arc::clone(&broken);
         let Link { client, to, .. } = &Link::new(|router| {
             router.register("same", |_: Context, n: u64| async move { Ok(n) }).with_reflection();
-            router.layer(tower::layer::layer_fn(|mut inner: octopii_rpc::HandlerService| {
+            let is_broken = Arc::clone(&is_broken);
+            router.layer(tower::layer::layer_fn(move |mut inner: octopii_rpc::HandlerService| {
                 let is_broken = Arc::clone(&is_broken);
                 tower::service_fn(move |request: Request| {
                     let fails = request.context.method != "same" && is_broken.load(Ordering::SeqCst);
@@ -302,4 +303,45 @@ async fn an_extensible_caller_skips_neither_a_protected_field_nor_a_renamed_one(
             .with_reflection();
     });
     assert_fails(remarked::Client::new(client, to, SOON).book().await, Code::DataLoss, "`note`");
+}
+
+#[simulated]
+async fn a_plain_router_checks_types_and_drops_no_field() {
+    #[derive(Serialize, Deserialize)]
+    struct Payment {
+        from: u64,
+        to: u64,
+    }
+    #[derive(Serialize)]
+    struct Swapped {
+        to: u64,
+        from: u64,
+    }
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Old {
+        Delete { table: String },
+    }
+    #[derive(Serialize)]
+    #[serde(tag = "type")]
+    enum New {
+        Delete { table: &'static str, only_before: u64 },
+    }
+
+    let Link { client, to, .. } = &Link::new(|router| {
+        router.register("pay", async |_: Context, payment: Payment| Ok(payment.from));
+        router.register("run", async |_: Context, Old::Delete { table }| Ok(table));
+    });
+    let payer = client.call::<_, u64>(to, "pay", &Swapped { from: 1, to: 2 }, SOON).await;
+    assert_ne!(payer, Ok(2));
+    let mut json = octopii_rpc::CallOptions::new(SOON);
+    json.encoding = octopii_rpc::Encoding::Json;
+    for (fee, is_accepted) in [(None, true), (Some(5), false)] {
+        let request = serde_json::json!({ "from": 1, "to": 2, "fee": fee });
+        let paid = client.call::<_, u64>(to, "pay", &request, json.clone()).await;
+        assert_eq!(paid.is_ok(), is_accepted, "{paid:?}");
+    }
+    let request = New::Delete { table: "orders", only_before: 2020 };
+    let deleted = client.call::<_, String>(to, "run", &request, SOON).await;
+    assert_fails(deleted, Code::InvalidArgument, "only_before");
 }

@@ -7,6 +7,7 @@ mod echo;
 mod late_copy;
 mod leases;
 mod mixed_load;
+mod old_copies;
 mod releases;
 mod send;
 mod setup;
@@ -26,6 +27,8 @@ pub(crate) fn run(name: &str, seed: u64) -> Trace {
         "echo" => echo::run(seed),
         "leases" => leases::run(seed),
         "mixed_load" => mixed_load::run(seed),
+        "old_copies" => old_copies::run_with_copies(seed),
+        "old_volume" => old_copies::run_with_rollback(seed),
         "releases" => releases::run(seed),
         "rollouts" => releases::rollouts::run(seed),
         "send" => send::run(seed),

@@ -1,6 +1,7 @@
 //! The open verified connections of an endpoint, and the revocations that exclude peers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 
@@ -9,7 +10,7 @@ use crate::identity::revocation::{
     AddedRevocations, Revocation, RevocationList, RevocationSubject, SignerKey, TrustedAuthorities,
     VerifiedRevocation,
 };
-use crate::{Connection, IdentityError, Limits, NodeId};
+use crate::{Connection, IdentityError, Limits, NodeId, PeerRole};
 
 /// Number of connections of one node id that get the whole [`Limits::connection_window`]. Two nodes
 /// have several for a moment if they dial at the same time, or after a restart.
@@ -35,6 +36,25 @@ struct ConnectionTableState {
     /// Peers whose latest certificate was a revoked one. Each needs a revocation, and these are
     /// limited.
     refused: BTreeSet<NodeId>,
+    /// Nodes that have been removed from their cluster.
+    removed: BTreeSet<NodeId>,
+}
+
+impl ConnectionTableState {
+    fn is_revoked(&self, certificate: &PeerCertificate) -> bool {
+        let peer = certificate.peer();
+        self.revoked.covers(&peer, &certificate.hash())
+            || self.revoked.is_superseded(&peer, certificate.generation())
+    }
+
+    /// Takes all rights from a removed member, or gives them back. Returns whether it has just lost
+    /// them.
+    fn update_rights(&self, connection: &Connection) -> bool {
+        let peer = connection.peer();
+        let is_removed = peer.role == PeerRole::Member && self.removed.contains(&peer.node_id);
+        let was_removed = connection.state().is_removed.swap(is_removed, Ordering::Relaxed);
+        is_removed && !was_removed
+    }
 }
 
 /// Reason to refuse a verified peer.
@@ -51,8 +71,12 @@ impl ConnectionTable {
     pub(crate) fn new(revoked: RevocationList, limits: &Limits) -> Self {
         let per_peer = limits.connections_per_peer;
         let window = limits.connection_window;
-        let inner =
-            ConnectionTableState { live: BTreeMap::new(), revoked, refused: BTreeSet::new() };
+        let inner = ConnectionTableState {
+            live: BTreeMap::new(),
+            revoked,
+            refused: BTreeSet::new(),
+            removed: BTreeSet::new(),
+        };
         Self { inner: Mutex::new(inner), per_peer, window }
     }
 
@@ -60,11 +84,12 @@ impl ConnectionTable {
     /// revoked or has too many connections.
     pub(crate) fn enter(&self, connection: &Connection) -> Result<(), PeerRejection> {
         let mut inner = self.inner.lock();
-        if inner.revoked.covers(connection.peer(), connection.certificate()) {
+        if inner.is_revoked(&connection.state().latest.lock()) {
             inner.refused.insert(connection.peer().node_id);
             return Err(PeerRejection::Revoked);
         }
         inner.refused.remove(&connection.peer().node_id);
+        inner.update_rights(connection);
 
         let same = |other: &&Connection| other.peer().node_id == connection.peer().node_id;
         let others = inner.live.values().filter(same).count();
@@ -87,11 +112,28 @@ impl ConnectionTable {
     /// is revoked.
     pub(crate) fn renew(&self, connection: &Connection, next: PeerCertificate) -> bool {
         let inner = self.inner.lock();
-        if inner.revoked.covers(connection.peer(), &next.hash()) {
+        if inner.is_revoked(&next) {
             return false;
         }
         *connection.state().latest.lock() = next;
         true
+    }
+
+    /// Replaces the removed members. Returns the connections that have lost their rights.
+    pub(crate) fn set_removed(&self, removed: BTreeSet<NodeId>) -> Vec<Connection> {
+        let mut inner = self.inner.lock();
+        inner.removed = removed;
+        inner.live.values().filter(|connection| inner.update_rights(connection)).cloned().collect()
+    }
+
+    /// Closes the connections whose latest certificate a rotation has ended.
+    pub(crate) fn close_superseded(&self) {
+        let inner = self.inner.lock();
+        for connection in inner.live.values() {
+            if inner.is_revoked(&connection.state().latest.lock()) {
+                connection.quic().close(REVOKED.into(), b"revoked by the cluster's authority");
+            }
+        }
     }
 
     pub(crate) fn leave(&self, connection: &Connection) {

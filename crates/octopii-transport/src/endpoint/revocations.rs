@@ -3,18 +3,21 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use octopii_macros::compile_once;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::Endpoint;
 use super::shared::EndpointShared;
-use crate::identity::public_key_of;
-use crate::identity::revocation::{RevocationList, TrustedAuthorities, VerifiedRevocation};
+use crate::identity::revocation::{
+    RevocationList, TrustedAuthorities, VerifiedRevocation, split_revocations,
+};
+use crate::identity::{generation, public_key_of};
 use crate::work_class::WorkClass;
 use crate::{
     ClusterAuthority, Connection, NodeId, PeerRole, RecvStream, Revocation, RevocationSubject,
-    RevokeError, SendStream,
+    RevokeError, SendStream, StreamError,
 };
 
 /// First byte of the streams that carry revocations. The transport handles these streams itself, so
@@ -22,6 +25,10 @@ use crate::{
 pub(super) const REVOCATION_STREAM: u8 = 0xff;
 
 const MAX_FRAME: usize = RevocationList::MAX_ENTRIES * Revocation::LEN;
+
+/// Time for which a connection stays open after a rotation or a removal. The proof of the new key
+/// can be on its way, and so can the reply to the removal.
+const GRACE: Duration = Duration::from_secs(2);
 
 impl Endpoint {
     /// Puts a revocation in force. The endpoint closes the connections that it covers, refuses new
@@ -81,14 +88,50 @@ impl Endpoint {
         revocations
     }
 
+    /// Returns the time of issue for the next certificate of `node`, in microseconds since 1970. It
+    /// is later than those of the certificates in use, which another clock may have issued.
+    #[doc(hidden)]
+    pub fn next_generation(&self, node: NodeId) -> u64 {
+        let connections = self.shared.connections.live();
+        let of_node = connections.iter().filter(|connection| connection.peer().node_id == node);
+        let shown = of_node.map(|connection| connection.state().latest.lock().generation());
+        let own = (node == self.node_id()).then(|| self.identity().generation());
+        shown
+            .chain(own)
+            .map(|latest| latest.saturating_add(1))
+            .fold(generation::current(), u64::max)
+    }
+
+    /// Takes all rights from these members, and gives them back to all others. Their connections
+    /// close after a moment, which ends the streams that they have opened before.
+    #[doc(hidden)]
+    pub fn set_removed_members(&self, removed: BTreeSet<NodeId>) {
+        for connection in self.shared.connections.set_removed(removed) {
+            let shared = Arc::clone(&self.shared);
+            self.shared.executor.spawn(async move {
+                if timeout(GRACE, connection.closed()).await.is_err() {
+                    shared.close_connection(&connection, "removed from the cluster");
+                }
+            });
+        }
+    }
+
     /// Returns whether the latest certificate that `peer` has shown is revoked.
     #[doc(hidden)]
     pub fn has_refused(&self, peer: NodeId) -> bool {
         self.shared.connections.has_refused(peer)
     }
 
+    /// Returns whether a trusted authority has signed `revocation`.
+    #[doc(hidden)]
+    pub fn trusts_signer(&self, revocation: &Revocation) -> bool {
+        self.shared.connections.authorities().verify(vec![revocation.clone()], 0).1 == 0
+    }
+
+    /// Like [`revoke`](Self::revoke), for several revocations.
+    #[doc(hidden)]
     #[compile_once]
-    async fn put_in_force(&self, revocations: Vec<Revocation>) -> Result<(), RevokeError> {
+    pub async fn put_in_force(&self, revocations: Vec<Revocation>) -> Result<(), RevokeError> {
         let shared = Arc::clone(&self.shared);
         let revoking = async move {
             let (signed, unsigned) = shared.connections.authorities().verify(revocations, 0);
@@ -123,7 +166,9 @@ pub(super) async fn send_revocations(shared: Arc<EndpointShared>, connection: Co
         // Revocations must not wait behind a large transfer.
         send.set_priority(PRIORITY);
         send.write_all(&[REVOCATION_STREAM]).await?;
-        send.write_frame(&bytes).await?;
+        for part in split_revocations(&bytes) {
+            send.write_frame(&part).await?;
+        }
         send.finish()?;
         // The peer finishes the stream after it has received the list.
         recv.read_frame(0).await
@@ -146,8 +191,14 @@ pub(super) async fn receive_revocations(
     if from.peer().role == PeerRole::Client {
         return;
     }
-    let reading = timeout(shared.options.limits.handshake_timeout, recv.read_frame(MAX_FRAME));
-    let Ok(Ok(Some(bytes))) = reading.await else { return };
+    let reading = async {
+        let of_operators = recv.read_frame(MAX_FRAME).await?.unwrap_or_default();
+        let of_rotations = recv.read_frame(MAX_FRAME).await?.unwrap_or_default();
+        Ok::<_, StreamError>([of_operators, of_rotations].concat())
+    };
+    let Ok(Ok(bytes)) = timeout(shared.options.limits.handshake_timeout, reading).await else {
+        return;
+    };
     let unknown = match shared.connections.unknown(&bytes) {
         Ok(unknown) => unknown,
         Err(e) => {
@@ -185,6 +236,13 @@ async fn apply(
 ) -> Result<(), RevokeError> {
     let (added, others) = shared.connections.revoke(entries);
     if !added.is_nothing() {
+        let closing = Arc::downgrade(shared);
+        shared.executor.spawn(async move {
+            sleep(GRACE).await;
+            if let Some(shared) = closing.upgrade() {
+                shared.connections.close_superseded();
+            }
+        });
         for connection in others {
             if from.is_none_or(|from| from.quic().stable_id() != connection.quic().stable_id()) {
                 shared.executor.spawn(send_revocations(Arc::clone(shared), connection));
@@ -199,6 +257,8 @@ async fn apply(
             let subject = match subject {
                 RevocationSubject::Node(id) => format!("node {id}"),
                 RevocationSubject::Certificate(hash) => format!("the certificate {hash}"),
+                // The issuing node has logged the rotation.
+                RevocationSubject::EarlierCertificates(..) => continue,
             };
             shared.monitor.record(
                 crate::EventKind::Revoked,

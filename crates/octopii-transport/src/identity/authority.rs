@@ -9,6 +9,7 @@ use rcgen::{
 };
 use rustls::pki_types::CertificateDer;
 
+use super::generation;
 use super::key::{MAX_ROOTS, PublicKey, endorsed, new_key, renewal, signing, verify};
 use super::names::{LIMITED, RIGHTS, cluster_name, named_cluster, node_name};
 use super::pem::{certificates, pem, private_key, public_key_of};
@@ -117,11 +118,15 @@ impl ClusterAuthority {
         rights: &Rights,
     ) -> Result<Identity, IdentityError> {
         let key = NodeKey::generate()?;
-        let certified = self.certify_with(node_id, role, rights, &key.public())?;
+        let certified =
+            self.certify_at(node_id, role, rights, &key.public(), generation::current())?;
         key.into_identity(certified, &self.hash())
     }
 
     /// Issues a certificate for a public key. The private key stays on the node.
+    ///
+    /// The same arguments give the same certificate. It therefore has no time of issue, and is not
+    /// valid for an id whose key has been rotated: use [`issue`](Self::issue) for such an id.
     pub fn certify(
         &self,
         node_id: NodeId,
@@ -139,6 +144,20 @@ impl ClusterAuthority {
         rights: &Rights,
         public_key: &[u8; 32],
     ) -> Result<IssuedCertificate, IdentityError> {
+        self.certify_at(node_id, role, rights, public_key, 0)
+    }
+
+    /// Like [`certify_with`](Self::certify_with), with the time of issue in microseconds since
+    /// 1970.
+    #[doc(hidden)]
+    pub fn certify_at(
+        &self,
+        node_id: NodeId,
+        role: PeerRole,
+        rights: &Rights,
+        public_key: &[u8; 32],
+        issued: u64,
+    ) -> Result<IssuedCertificate, IdentityError> {
         let issuer = Issuer::new(authority_params(self.cluster), &self.key);
         let role_name = if rights.is_limited() { LIMITED } else { role.name() };
         let name = node_name(node_id, role_name, self.cluster);
@@ -149,6 +168,7 @@ impl ClusterAuthority {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.serial_number = Some(generation::serial(issued, public_key));
         set_validity(&mut params);
         if self.ignores_clocks {
             params.not_before = rcgen::date_time_ymd(1970, 1, 1);
@@ -192,10 +212,23 @@ impl ClusterAuthority {
         public_key: &[u8; 32],
         proof: &[u8],
     ) -> Result<IssuedCertificate, IdentityError> {
+        self.renew_at(peer, rights, public_key, proof, generation::current())
+    }
+
+    /// Like [`renew_with`](Self::renew_with), with the time of issue in microseconds since 1970.
+    #[doc(hidden)]
+    pub fn renew_at(
+        &self,
+        peer: &PeerIdentity,
+        rights: &Rights,
+        public_key: &[u8; 32],
+        proof: &[u8],
+        issued: u64,
+    ) -> Result<IssuedCertificate, IdentityError> {
         if peer.cluster != self.cluster || !verify(public_key, &renewal(peer, public_key), proof) {
             return Err(IdentityError::NotProven);
         }
-        self.certify_with(peer.node_id, peer.role, rights, public_key)
+        self.certify_at(peer.node_id, peer.role, rights, public_key, issued)
     }
 
     /// Encodes the authority as PEM: its certificate, its private key, and the certificates of the

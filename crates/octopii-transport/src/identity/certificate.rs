@@ -132,6 +132,12 @@ impl Identity {
         CertificateHash::of(&self.chain[0])
     }
 
+    /// Returns the time of issue in microseconds since 1970, or 0 if the certificate has none.
+    #[doc(hidden)]
+    pub fn generation(&self) -> u64 {
+        super::generation::of(&self.chain[0])
+    }
+
     /// Returns the hash of the issuing authority's certificate. Join tokens contain it.
     pub fn authority_hash(&self) -> CertificateHash {
         CertificateHash::of(&self.roots[0])

@@ -362,10 +362,7 @@ mod tests {
         let peer = ours.issue(1).unwrap().peer();
         let proof = key.renewal_proof(&peer).unwrap();
         let renewed = ours.renew(&peer, &key.public(), &proof).unwrap();
-        assert_eq!(
-            renewed.certificate,
-            ours.certify(1, PeerRole::Member, &key.public()).unwrap().certificate
-        );
+        assert_eq!(public_key_of(&renewed.certificate).unwrap(), key.public());
         let refused = |peer: &PeerIdentity, key: &[u8; 32], proof: &[u8]| {
             assert_eq!(ours.renew(peer, key, proof).unwrap_err(), IdentityError::NotProven);
         };

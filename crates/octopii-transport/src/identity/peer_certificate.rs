@@ -71,6 +71,10 @@ impl PeerCertificate {
         self.hash
     }
 
+    pub(crate) fn generation(&self) -> u64 {
+        super::generation::of(&self.chain[0])
+    }
+
     pub(crate) fn peer(&self) -> PeerIdentity {
         self.peer
     }

@@ -5,6 +5,7 @@ mod list;
 use std::fmt;
 use std::io;
 
+use crate::PeerRole;
 use crate::{CertificateHash, ClusterAuthority, ClusterId, IdentityError, NodeId};
 
 pub(crate) use list::{
@@ -50,11 +51,22 @@ pub enum RevocationSubject {
     /// [`Endpoint::sign_again`](crate::Endpoint::sign_again). The issuing node does this when it
     /// starts, and before it drops the old authority.
     Node(NodeId),
-    /// One certificate, for example the old one after a renewal.
+    /// One certificate.
     ///
     /// This is not enough after a theft of the key: the thief may have renewed the certificate.
     /// Revoke the node instead.
     Certificate(CertificateHash),
+    /// The certificates with an id and a role that were issued before the time of the revocation,
+    /// which is in microseconds here. Each rotation of a key ends with one, and replaces the
+    /// previous one.
+    EarlierCertificates(NodeId, PeerRole),
+}
+
+impl RevocationSubject {
+    /// Returns whether a rotation has caused the revocation. These have a limit of their own.
+    pub(crate) fn is_of_rotation(&self) -> bool {
+        matches!(self, Self::EarlierCertificates(..))
+    }
 }
 
 /// Signed statement of the authority that a node or a certificate is no longer valid.
@@ -109,11 +121,13 @@ impl Revocation {
         let (value, rest) = rest.split_first_chunk::<32>().ok_or(DAMAGED)?;
         let (signed_at, signature) = rest.split_first_chunk().ok_or(DAMAGED)?;
         let (id, padding) = value.split_first_chunk().ok_or(DAMAGED)?;
-        let subject = match kind {
-            1 if padding.iter().all(|b| *b == 0) => {
-                RevocationSubject::Node(u64::from_le_bytes(*id))
-            }
-            2 => RevocationSubject::Certificate(CertificateHash(*value)),
+        let id = u64::from_le_bytes(*id);
+        let is_padded = padding[1..].iter().all(|b| *b == 0);
+        let role = PeerRole::ALL.into_iter().find(|role| role.byte() == padding[0]);
+        let subject = match (kind, role) {
+            (1, _) if is_padded && padding[0] == 0 => RevocationSubject::Node(id),
+            (2, _) => RevocationSubject::Certificate(CertificateHash(*value)),
+            (3, Some(role)) if is_padded => RevocationSubject::EarlierCertificates(id, role),
             _ => return Err(DAMAGED),
         };
         let signature = signature.try_into().map_err(|_| DAMAGED)?;
@@ -147,6 +161,16 @@ fn statement(cluster: ClusterId, subject: &RevocationSubject, signed_at: u64) ->
     .concat()
 }
 
+/// Divides a list of revocations into those of operators and those of rotations. Each part has its
+/// own frame and its own file, because 0.1.6 cannot read the second one.
+pub fn split_revocations(list: &[u8]) -> [Vec<u8>; 2] {
+    let is_of_rotation =
+        |entry: &&[u8]| Revocation::from_bytes(entry).is_ok_and(|it| it.subject.is_of_rotation());
+    let (of_rotations, of_operators): (Vec<_>, Vec<_>) =
+        list.chunks(Revocation::LEN).partition(is_of_rotation);
+    [of_operators.concat(), of_rotations.concat()]
+}
+
 fn subject_bytes(subject: &RevocationSubject) -> [u8; 33] {
     let mut bytes = [0; 33];
     match subject {
@@ -157,6 +181,11 @@ fn subject_bytes(subject: &RevocationSubject) -> [u8; 33] {
         RevocationSubject::Certificate(hash) => {
             bytes[0] = 2;
             bytes[1..].copy_from_slice(&hash.0);
+        }
+        RevocationSubject::EarlierCertificates(id, role) => {
+            bytes[0] = 3;
+            bytes[9] = role.byte();
+            bytes[1..9].copy_from_slice(&id.to_le_bytes());
         }
     }
     bytes

@@ -10,7 +10,7 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::UNIX_EPOCH;
 
 use super::{IdentityError, PeerRole};
@@ -38,6 +38,8 @@ struct Limits {
     allows_files: bool,
     expires: Option<u64>,
     lifetime: Option<u64>,
+    /// No certificate has this limit, which permits nothing.
+    is_removed: bool,
 }
 
 /// Something that [`Rights`] can permit. The role of the caller must permit it too.
@@ -60,10 +62,22 @@ pub enum Right {
 
 /// The permissions of a certificate do not allow a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the certificate does not permit {request}: its permissions are {rights}")]
 pub struct Denied {
     request: &'static str,
     rights: Rights,
+}
+
+impl fmt::Display for Denied {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { request, rights } = self;
+        if rights.is_removed() {
+            return f.write_str(
+                "this identity belongs to a node that has been removed from the cluster: use \
+                 another identity, or add the node again with `octopii cluster add`",
+            );
+        }
+        write!(f, "the certificate does not permit {request}: its permissions are {rights}")
+    }
 }
 
 impl Rights {
@@ -132,7 +146,7 @@ impl Rights {
     /// Returns whether these rights name neither a prefix nor a release.
     #[doc(hidden)]
     pub fn has_all_keys(&self) -> bool {
-        self.prefixes().is_empty() && !self.names_releases()
+        self.prefixes().is_empty() && !self.names_releases() && !self.is_removed()
     }
 
     /// Returns whether these rights name a release.
@@ -154,6 +168,12 @@ impl Rights {
         let is_implied = self.has_all_keys() && (!follows || self.check(Right::Write).is_ok());
         let request = if follows { "following this release" } else { "reading this release" };
         self.require(is_named || is_implied, request)
+    }
+
+    /// Fails unless these rights can see a list of the releases that they permit.
+    #[doc(hidden)]
+    pub fn check_release_list(&self) -> Result<(), Denied> {
+        self.require(!self.is_removed(), "listing releases")
     }
 
     /// Returns whether these rights name the release for changes.
@@ -231,6 +251,16 @@ impl Rights {
 
     pub(crate) fn has_expired(&self) -> bool {
         self.expires().is_some_and(|end| UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() > end))
+    }
+
+    pub(crate) fn of_removed_member() -> &'static Self {
+        static REMOVED: LazyLock<Rights> =
+            LazyLock::new(|| Rights::default().change(|limits| limits.is_removed = true));
+        &REMOVED
+    }
+
+    fn is_removed(&self) -> bool {
+        self.0.as_ref().is_some_and(|limits| limits.is_removed)
     }
 
     fn require(&self, is_permitted: bool, request: &'static str) -> Result<(), Denied> {

@@ -174,6 +174,7 @@ async fn unsigned_revocations_are_ignored() {
     send.write_all(&[&[REVOCATION_STREAM][..], &105u32.to_le_bytes(), &genuine].concat())
         .await
         .unwrap();
+    send.finish().unwrap();
     tokio::time::timeout(DEADLINE, kept.closed()).await.expect("the connection closes");
 }
 

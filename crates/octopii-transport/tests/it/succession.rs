@@ -145,6 +145,7 @@ async fn only_a_few_invalid_signatures_are_checked() {
             [&[REVOCATION_STREAM][..], &u32::try_from(list.len()).unwrap().to_le_bytes(), &list]
                 .concat();
         send.write_all(&frame).await.unwrap();
+        send.finish().unwrap();
         let answered = tokio::time::timeout(DEADLINE, recv.read_to_end(10)).await;
         answered.expect("answered").unwrap();
         eventually("the valid revocations are in force", async || {

@@ -36,6 +36,18 @@ pub struct Batch {
 pub(crate) struct AcknowledgingReader {
     reader: Arc<OpenCursor>,
     generation: u64,
+    /// End of the acknowledged entries. `None` once the acknowledgement is queued.
+    unqueued: Option<u64>,
+    /// Whether the application has tried to commit the batch.
+    pub(crate) is_submitted: bool,
+}
+
+impl Drop for AcknowledgingReader {
+    fn drop(&mut self) {
+        if let Some(upto) = self.unqueued {
+            self.reader.abandon(upto, self.generation, self.is_submitted);
+        }
+    }
 }
 
 impl Batch {
@@ -83,7 +95,13 @@ impl Batch {
     pub fn ack(&mut self, cursor: &Cursor, upto: u64) -> &mut Self {
         let reader = Arc::clone(cursor.reader());
         self.push(cursor.topic(), RecordKind::Cursor, upto, cursor.name_bytes().clone());
-        self.acknowledging.push(AcknowledgingReader { generation: reader.generation(), reader });
+        let generation = reader.generation();
+        self.acknowledging.push(AcknowledgingReader {
+            reader,
+            generation,
+            unqueued: Some(upto),
+            is_submitted: false,
+        });
         self
     }
 
@@ -132,7 +150,7 @@ impl Batch {
         for (ack, (_, record)) in self.acknowledging.iter().zip(records) {
             ack.reader.check_acknowledge(state, record.index, Some(ack.generation))?;
         }
-        let mut acknowledging = self.acknowledging.iter();
+        let mut acknowledging = self.acknowledging.iter_mut();
         let mut last = None;
         for (_, operation) in self.operations.drain(..) {
             match operation.kind {
@@ -141,6 +159,7 @@ impl Batch {
                     // Only `Batch::ack` adds cursor records, and it adds a reader for each.
                     let ack = acknowledging.next().expect("each cursor record has its reader");
                     state.acknowledge(ack.reader.id(), operation, Some(ack.generation));
+                    ack.unqueued = None;
                 }
                 _ => {
                     state.enqueue(operation);

@@ -67,8 +67,12 @@ use crate::state::{LogState, Operation, TopicState};
 ///   with the same indexes. An `ack` that a batch got earlier covers only the entries that have
 ///   stayed. The other changes of that batch still commit.
 /// - **Full disk** ([`Error::StorageFull`]): the acknowledged position reverts with the failed
-///   operations. The read position stays; [`Self::seek`] can move it back. Without `Synced`, the
-///   cursor may have returned entries that then failed. It also returns their replacements.
+///   operations. Without `Synced`, the cursor may have returned entries that then failed. It also
+///   returns their replacements.
+///
+/// If an acknowledgement fails on a full disk, or its batch is refused or dropped, you can repeat
+/// it. Otherwise, the next read returns its entries again, and an acknowledgement of later entries
+/// gets [`Error::CursorReset`]. So does that read, if it has returned later entries already.
 ///
 /// Cursors with the same name share the acknowledged position, but each has its own read position.
 /// Only one of them can acknowledge an entry: the other gets [`Error::CursorOvertaken`], and its
@@ -101,11 +105,19 @@ impl OpenCursor {
 
     pub(crate) fn check_acknowledge(
         &self,
-        state: &LogState,
+        state: &mut LogState,
         upto: u64,
         generation: Option<u64>,
     ) -> Result<(), Error> {
-        self.topic.find(state)?.check_acknowledge(self.id, upto, generation)
+        self.topic.find(state)?;
+        state.topic_mut(self.topic.id()).check_acknowledge(self.id, upto, generation)
+    }
+
+    /// Records that an acknowledgement will never be queued. Locks the state.
+    pub(crate) fn abandon(&self, upto: u64, generation: u64, is_refused: bool) {
+        if let Some(topic) = self.topic.find_mut(&mut self.topic.handle().shared.state()) {
+            topic.abandon_acknowledgement(self.id, upto, generation, is_refused);
+        }
     }
 
     /// Returns the [generation](crate::state::cursors::ReadPosition::generation) of the reader.
@@ -181,7 +193,8 @@ impl Cursor {
     ///
     /// # Errors
     /// [`Error::Damaged`] and [`Error::Io`] do not move the read position. A stopped log returns
-    /// its remaining entries first, then the reason for the stop.
+    /// its remaining entries first, then the reason for the stop. [`Error::CursorReset`] after a
+    /// [`reset`](Self::reset) through another cursor.
     pub fn next_batch(&mut self, max_bytes: usize) -> Result<Vec<(u64, Bytes)>, Error> {
         let shared = &self.topic().handle().shared;
         let id = self.topic().id();
@@ -190,7 +203,7 @@ impl Cursor {
                 let mut state = shared.state();
                 self.topic().find(&state)?;
                 let topic = state.topic_mut(id);
-                topic.begin_read(self.reader.id);
+                topic.begin_read(self.reader.id)?;
                 let (from, to) = self.available(topic);
                 if from >= to {
                     return state.stopped.clone().map_or(Ok(Vec::new()), Err);
@@ -219,7 +232,7 @@ impl Cursor {
             Durability::Synced => topic.written_end(),
             Durability::Interval(_) | Durability::None => topic.next(),
         };
-        (topic.reader(self.reader.id).next.max(topic.first()), to)
+        (topic.read_position(self.reader.id).max(topic.first()), to)
     }
 
     /// Acknowledges the entries before index `upto`. A cursor opened later does not return them.
@@ -281,11 +294,15 @@ impl Cursor {
     /// Sets the acknowledged position to index `to`, to replay entries or to skip them. It is
     /// durable when the ticket completes.
     ///
-    /// All open cursors with this name continue to read there. Until its next read, a cursor with
-    /// unacknowledged entries gets [`Error::CursorReset`] for an acknowledgement, and its batch has
-    /// no effect. After that read, the same holds for a batch that was filled earlier and would
-    /// cover replayed entries. An earlier index that is still ahead of the replay acknowledges
-    /// nothing. If the disk is full, the cursors return to the stored position.
+    /// All open cursors with this name continue to read there. If the disk is full, they return to
+    /// the stored position.
+    ///
+    /// Another cursor that has returned unacknowledged entries gets [`Error::CursorReset`] for its
+    /// reads and acknowledgements, and its batches have no effect. That ends when it has tried to
+    /// acknowledge the last of those entries, or when you open it again.
+    ///
+    /// This cursor reads on at once. It refuses batches that were filled before that read and would
+    /// cover replayed entries. Discard the indexes that it has returned earlier.
     ///
     /// # Errors
     /// [`Error::IndexOutOfRange`] unless `to` is from [`Topic::first_index`] up to and including
@@ -297,8 +314,9 @@ impl Cursor {
             Operation::new(RecordKind::Cursor, topic.id(), to, self.reader.name.clone());
         let request = SpaceRequest::of_topic(topic.id(), operation.len(), false);
         topic.handle().submit(&request, |state| {
-            topic.find(state)?.check_reset(self.reader.id, to)?;
-            state.reset_cursor(operation);
+            topic.find(state)?;
+            state.topic_mut(topic.id()).check_reset(self.reader.id, to)?;
+            state.reset_cursor(self.reader.id, operation);
             Ok(None)
         })
     }

@@ -1,6 +1,6 @@
 //! Cursors of a topic: acknowledged positions, and read positions of open cursors.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -40,6 +40,17 @@ pub(crate) struct ReadPosition {
     is_displaced: bool,
     /// End of the unacknowledged entries that resets have taken from this reader, or 0.
     displaced_end: u64,
+    /// Like `displaced_end` for the reset by another reader, until this one has learned of it. An
+    /// index has no generation, so the reader must not read the same indexes again before that.
+    unnoticed_end: u64,
+    /// The acknowledgements of this reader that may not be written yet, with their ends.
+    claims: Vec<(Lsn, u64)>,
+    /// Ends of the acknowledgements that have failed. The reader can repeat them in order.
+    /// Otherwise, its next read returns their entries again.
+    failed_ends: BTreeSet<u64>,
+    /// The generation that the latest move has begun. Dropping a batch from before it is no
+    /// failure.
+    moved_generation: u64,
     /// Grows whenever the indexes that the reader has received lose their meaning.
     pub(crate) generation: u64,
     /// The generation that the latest reset has begun.
@@ -106,6 +117,14 @@ impl ReadPosition {
         self.next = index;
         self.next_written = index;
         self.unacknowledged = index;
+        self.claims.clear();
+        self.failed_ends.clear();
+        self.moved_generation = self.generation;
+    }
+
+    /// Returns the end of the first failed acknowledgement beyond the cursor's `position`.
+    fn next_failure(&self, position: u64) -> Option<u64> {
+        self.failed_ends.range(position + 1..).next().copied().filter(|_| !self.removed)
     }
 }
 
@@ -153,6 +172,10 @@ impl TopicState {
             reset_by: 0,
             is_displaced: false,
             displaced_end: 0,
+            unnoticed_end: 0,
+            claims: Vec::new(),
+            failed_ends: BTreeSet::new(),
+            moved_generation: 0,
             generation: 0,
             reset_generation: 0,
             truncations: Vec::new(),
@@ -170,14 +193,61 @@ impl TopicState {
         self.readers.get(&reader).expect("the cursor of a reader is open")
     }
 
-    /// Records that a reader has asked for entries, and so knows of any reset.
-    pub(crate) fn begin_read(&mut self, reader: u64) {
-        if let Some(reader) = self.readers.get_mut(&reader)
-            && reader.is_displaced
-        {
-            reader.is_displaced = false;
+    /// Returns the next index that a reader gets. The entry can be purged.
+    pub(crate) fn read_position(&self, reader: u64) -> u64 {
+        let reader = self.reader(reader);
+        let acknowledged = self.acknowledged_by(reader);
+        if reader.next_failure(acknowledged).is_some() { acknowledged } else { reader.next }
+    }
+
+    fn acknowledged_by(&self, reader: &ReadPosition) -> u64 {
+        self.cursor(&reader.name).unwrap_or(self.first)
+    }
+
+    fn reader_mut(&mut self, reader: u64) -> &mut ReadPosition {
+        self.readers.get_mut(&reader).expect("the cursor of a reader is open")
+    }
+
+    fn reset_error(&self, reader: u64) -> Error {
+        let cursor = String::from_utf8_lossy(&self.reader(reader).name).into_owned();
+        Error::CursorReset { topic: self.name.to_string(), cursor }
+    }
+
+    /// Records that a reader has asked for entries. Fails if it has yet to learn of a reset.
+    pub(crate) fn begin_read(&mut self, id: u64) -> Result<(), Error> {
+        let position = self.read_position(id);
+        let reader = self.reader(id);
+        // A late acknowledgement of the entries behind a failure would cover its repetition.
+        let has_read_ahead =
+            position < reader.next && reader.failed_ends.last() < Some(&reader.next);
+        if reader.unnoticed_end > 0 || has_read_ahead {
+            return Err(self.reset_error(id));
+        }
+
+        let reader = self.reader_mut(id);
+        if position != reader.next {
+            reader.reset_to(position);
+        }
+        reader.failed_ends.clear();
+        if std::mem::take(&mut reader.is_displaced) {
             // A batch that was filled since the reset means the earlier entries too.
             reader.disown_batches();
+        }
+        Ok(())
+    }
+
+    /// Records that the acknowledgement in a batch from `generation` will never be queued.
+    pub(crate) fn abandon_acknowledgement(
+        &mut self,
+        id: u64,
+        upto: u64,
+        generation: u64,
+        is_refused: bool,
+    ) {
+        let reader = self.reader_mut(id);
+        let is_wanted = is_refused || generation >= reader.moved_generation;
+        if is_wanted && generation >= reader.reset_generation {
+            reader.failed_ends.insert(reader.covered_end(upto, generation));
         }
     }
 
@@ -199,8 +269,10 @@ impl TopicState {
     pub(crate) fn seek(&mut self, reader: u64, to: u64) {
         let to = to.clamp(self.first, self.next);
         if let Some(reader) = self.readers.get_mut(&reader) {
+            reader.generation += 1;
             reader.move_to(to);
             reader.displaced_end = 0;
+            reader.unnoticed_end = 0;
         }
     }
 
@@ -208,21 +280,28 @@ impl TopicState {
     /// acknowledged the entries before `upto`. A batch gives the `generation` in which it was
     /// filled.
     pub(crate) fn check_acknowledge(
-        &self,
-        reader: u64,
+        &mut self,
+        id: u64,
         upto: u64,
         generation: Option<u64>,
     ) -> Result<(), Error> {
-        let reader = self.reader(reader);
+        // This acknowledgement is refused below, and no earlier entries are in flight any more.
+        if upto >= self.reader(id).unnoticed_end {
+            self.reader_mut(id).unnoticed_end = 0;
+        }
+
+        let reader = self.reader(id);
         let cursor = || String::from_utf8_lossy(&reader.name).into_owned();
         if reader.removed {
             return Err(Error::CursorRemoved { topic: self.name.to_string(), cursor: cursor() });
         }
-        let acknowledged = self.cursor(&reader.name).unwrap_or(self.first);
+        let acknowledged = self.acknowledged_by(reader);
         let is_outdated = generation.is_some_and(|filled| filled < reader.reset_generation);
         let covers_replay = is_outdated && upto.min(reader.next) > acknowledged;
-        if (reader.is_displaced && upto > 0) || covers_replay {
-            return Err(Error::CursorReset { topic: self.name.to_string(), cursor: cursor() });
+        let covers_failure =
+            reader.next_failure(acknowledged).is_some_and(|end| upto.min(reader.next) > end);
+        if (reader.is_displaced && upto > 0) || covers_replay || covers_failure {
+            return Err(self.reset_error(id));
         }
         if reader.has_rival && reader.unacknowledged < upto.min(reader.next).min(acknowledged) {
             return Err(Error::CursorOvertaken { topic: self.name.to_string(), cursor: cursor() });
@@ -231,7 +310,7 @@ impl TopicState {
     }
 
     /// Checks that a reader can move its cursor to `index`.
-    pub(crate) fn check_reset(&self, reader: u64, index: u64) -> Result<(), Error> {
+    pub(crate) fn check_reset(&mut self, reader: u64, index: u64) -> Result<(), Error> {
         if !(self.first..=self.next).contains(&index) {
             let topic = self.name.to_string();
             return Err(Error::IndexOutOfRange {
@@ -284,8 +363,13 @@ impl TopicState {
     }
 
     /// Returns the readers that a reset after operation `written` has moved to their stored
-    /// positions. Their next acknowledgement would otherwise skip unread entries.
-    pub(super) fn revert_resets(&mut self, written: Lsn) {
+    /// positions, and marks those whose acknowledgement after it has failed. Their next
+    /// acknowledgement would otherwise skip entries.
+    pub(super) fn revert_readers(&mut self, written: Lsn) {
+        for reader in self.readers.values_mut() {
+            let failed = reader.claims.drain(..).filter(|(lsn, _)| *lsn > written);
+            reader.failed_ends.extend(failed.map(|(_, end)| end));
+        }
         for reader in self.readers.values_mut().filter(|reader| reader.reset_by > written) {
             let stored = self.cursors.get(&reader.name).copied().unwrap_or(self.first);
             reader.is_displaced |= reader.next != stored;
@@ -301,6 +385,10 @@ impl TopicState {
         for reader in self.readers.values_mut() {
             reader.removed &= !self.cursors.contains_key(&reader.name);
             let next = reader.next_written.min(end);
+            // A truncation that has failed no longer limits an acknowledgement of all entries.
+            for (_, claimed) in reader.claims.iter_mut().filter(|(_, end)| *end == reader.next) {
+                *claimed = next.max(*claimed);
+            }
             reader.truncate(next);
             reader.next = next;
             reader.next_written = next;
@@ -345,17 +433,29 @@ impl LogState {
             }
         }
         operation.index = upto.max(at);
+        let id = operation.topic;
         self.enqueue(operation);
+        if upto > at {
+            let Self { last, written, .. } = *self;
+            let claims = &mut self.topic_mut(id).reader_mut(reader).claims;
+            claims.drain(..claims.partition_point(|(lsn, _)| *lsn <= written));
+            claims.push((last, upto));
+        }
     }
 
     /// Queues a cursor record with any index of its topic, and moves the open cursors of that name
-    /// there. Their next acknowledgement would otherwise undo it.
-    pub(crate) fn reset_cursor(&mut self, operation: Operation) {
+    /// there. Their next acknowledgement would otherwise undo it. `caller` is one of the readers.
+    pub(crate) fn reset_cursor(&mut self, caller: u64, operation: Operation) {
         self.enqueue(operation.clone());
         let lsn = self.last;
         let topic = self.topic_mut(operation.topic);
-        for reader in topic.readers.values_mut() {
+        for (id, reader) in &mut topic.readers {
             if reader.name == operation.payload && !reader.removed {
+                if *id == caller {
+                    reader.unnoticed_end = 0;
+                } else if reader.unacknowledged < reader.next {
+                    reader.unnoticed_end = reader.next;
+                }
                 reader.reset_to(operation.index);
                 reader.reset_by = lsn;
             }

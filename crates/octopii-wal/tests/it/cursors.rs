@@ -259,11 +259,69 @@ fn full_disk_reverts_acknowledgements() {
     let failed = topic.append(vec![0; 60_000]).unwrap().wait();
     assert!(matches!(failed, Err(Error::StorageFull { .. })), "{failed:?}");
     assert!(truncated.wait().is_err() && acknowledged.wait().is_err());
-    // Nothing was truncated, so no entry is returned twice.
-    assert_eq!((cursor.acknowledged(), cursor.position()), (2, 5));
-    assert_eq!(indexes(&mut cursor, 250), [5, 6]);
+    assert_eq!((cursor.acknowledged(), cursor.position()), (2, 2));
+    assert_eq!(indexes(&mut cursor, 550), [2, 3, 4, 5, 6]);
     cursor.ack(7).unwrap().wait().unwrap();
     assert_eq!(topic.cursors(), [("c".to_owned(), 7)]);
+}
+
+#[test]
+fn entries_of_a_failed_batch_are_not_skipped() {
+    let commit = |log: &WriteAheadLog, cursor: &Cursor, upto| {
+        let mut batch = log.batch();
+        batch.append(&log.topic("results").unwrap(), vec![0; 60_000]).ack(cursor, upto);
+        log.commit(batch)?.wait()
+    };
+    let read_two_and_fail = |upto| {
+        let disk = Disk::with_dir("/wal");
+        let log = open(&disk);
+        let topic = log.topic("t").unwrap();
+        log.topic("results").unwrap();
+        fill(&topic, 0..10);
+        let mut cursor = topic.cursor("c").unwrap();
+        assert_eq!(indexes(&mut cursor, 250), [0, 1]);
+        disk.set_capacity(disk.used());
+        assert!(matches!(commit(&log, &cursor, upto), Err(Error::StorageFull { .. })));
+        disk.set_capacity(u64::MAX);
+        (log, cursor)
+    };
+
+    // A consumer has read ahead, and then reads on.
+    let (log, mut cursor) = read_two_and_fail(1);
+    assert!(matches!(cursor.next_batch(250), Err(Error::CursorReset { .. })));
+    assert!(matches!(commit(&log, &cursor, 2), Err(Error::CursorReset { .. })));
+    assert_eq!(indexes(&mut cursor, 250), [0, 1]);
+
+    // It repeats the batch instead.
+    let (log, mut cursor) = read_two_and_fail(2);
+    commit(&log, &cursor, 2).unwrap();
+    assert_eq!(indexes(&mut cursor, 250), [2, 3]);
+
+    // A batch never reaches the log.
+    log.batch().ack(&cursor, 4);
+    assert_eq!(indexes(&mut cursor, 250), [2, 3]);
+    let mut skipped = log.batch();
+    skipped.ack(&cursor, 4);
+    cursor.seek(4);
+    drop(skipped);
+    assert_eq!(indexes(&mut cursor, 250), [4, 5]);
+}
+
+#[test]
+fn a_late_acknowledgement_covers_no_replayed_entry() {
+    let log = open(&Disk::with_dir("/wal"));
+    let topic = log.topic("t").unwrap();
+    fill(&topic, 0..10);
+    let mut cursor = topic.cursor("c").unwrap();
+    assert_eq!(indexes(&mut cursor, 550), [0, 1, 2, 3, 4]);
+    cursor.ack(2).unwrap().wait().unwrap();
+    topic.cursor("c").unwrap().reset(0).unwrap().wait().unwrap();
+
+    for at_a_worker in [3, 5] {
+        assert!(matches!(cursor.next_batch(1000), Err(Error::CursorReset { .. })));
+        assert!(matches!(cursor.ack(at_a_worker), Err(Error::CursorReset { .. })));
+    }
+    assert_eq!((cursor.acknowledged(), indexes(&mut cursor, 250)), (0, vec![0, 1]));
 }
 
 #[test]
@@ -536,4 +594,21 @@ fn processing_is_exactly_once_despite_crashes() {
             }
         }
     }
+}
+
+#[test]
+fn a_seek_does_not_hide_a_refused_batch() {
+    let log = open(&Disk::with_dir("/wal"));
+    let topic = log.topic("input").unwrap();
+    for n in 0..10u8 {
+        topic.append(vec![n]).unwrap().wait().unwrap();
+    }
+    let mut cursor = topic.cursor("c").unwrap();
+    assert_eq!(cursor.next_batch(1000).unwrap().len(), 10);
+
+    let mut batch = log.batch();
+    batch.append(&topic, vec![0; 65 << 20]).ack(&cursor, 4);
+    cursor.seek(4);
+    assert!(matches!(log.commit(batch), Err(Error::EntryTooLarge { .. })));
+    assert_eq!(cursor.next_batch(1000).unwrap()[0].0, 0);
 }

@@ -252,6 +252,7 @@ fn nothing_from_before_a_reset_acknowledges_the_replay() {
     let before = [batch_with(&consumer, 10), batch_with(&consumer, u64::MAX)];
     topic.cursor("c").unwrap().reset(0).unwrap().wait().unwrap();
     let unaware = batch_with(&consumer, 10);
+    assert!(is_refused(consumer.ack(10)));
     assert_eq!(consumer.next_batch(1).unwrap()[0].0, 0);
     consumer.ack(10).unwrap().wait().unwrap();
 

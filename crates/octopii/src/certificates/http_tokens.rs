@@ -34,7 +34,7 @@ pub struct HttpTokenRequest {
     /// Whether the token can only read. Default: false.
     pub is_read_only: bool,
     /// Prefixes of the keys that the token can use. A token with a prefix can neither call methods
-    /// nor access files. Default: none. An empty prefix permits all keys, and logs a warning.
+    /// nor access files. Default: none. An empty prefix is refused.
     pub prefixes: Vec<Vec<u8>>,
     /// Releases that the token can read, or `*` for all. As with a prefix, naming a release denies
     /// everything that is not named. Default: none. An unrestricted token can read all releases,
@@ -60,11 +60,9 @@ impl HttpTokenRequest {
     /// Returns a random secret and its token. The secret never reaches the cluster.
     pub(crate) fn generate(&self) -> Result<(String, HttpToken), Status> {
         if self.prefixes.iter().any(Vec::is_empty) {
-            tracing::warn!(
-                target: "octopii::advice",
-                "one of the prefixes is empty, so the HTTP token {:?} can use all keys",
-                self.name
-            );
+            let message = "a prefix is empty, so the token could use all keys: name a prefix, or \
+                leave it out for such a token";
+            return Err(Status::new(Code::InvalidArgument, message));
         }
 
         let secret = format!("{PREFIX}{}", HEXLOWER.encode(&rand::random::<[u8; 32]>()));

@@ -14,10 +14,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use octopii_rpc::{Code, Status};
 use octopii_transport::{
-    Admission, Applicant, CertificateHash, ClusterAuthority, Identity, IdentityError,
-    IssuedCertificate, JoinRefusal, JoinToken, NodeId, PeerIdentity, PeerRole, Rights,
-    TokenVerifier,
+    Admission, Applicant, CertificateHash, ClusterAuthority, Endpoint, Identity, IdentityError,
+    IssuedCertificate, JoinRefusal, JoinToken, NodeId, PeerIdentity, PeerRole, Revocation,
+    RevocationSubject, Rights, TokenVerifier,
 };
 use parking_lot::Mutex;
 
@@ -27,7 +28,7 @@ pub(crate) use record::IssuedCertificatesFile;
 use record::RecordedCertificate;
 pub(crate) use service::{
     ADMINISTRATION, CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, LIST_ISSUED, LIST_TOKENS,
-    RENEW, REVOKE_TOKEN, Renewal, TOKEN_RIGHTS, register, renew_status,
+    RENEW, RETIRE, REVOKE_TOKEN, Renewal, TOKEN_RIGHTS, register, renew_status,
 };
 pub use service::{IssuedList, IssuedSummary, TokenRequest};
 pub(crate) use tokens::TokenStore;
@@ -147,11 +148,11 @@ impl CertificateIssuer {
         rights: &Rights,
         request: &Renewal,
         from: Option<SocketAddr>,
-        now: SystemTime,
+        generation: u64,
     ) -> Result<IssuedCertificate, RenewError> {
-        let certified =
-            self.authority.renew_with(peer, rights, &request.public_key, &request.proof)?;
-        let at = seconds(now);
+        let Renewal { public_key, proof } = request;
+        let certified = self.authority.renew_at(peer, rights, public_key, proof, generation)?;
+        let at = seconds(SystemTime::now());
         let mut record = self.issued.lock();
         if record.is_rate_limited(peer.node_id, at) {
             return Err(RenewError::TooOften(peer.node_id));
@@ -171,6 +172,22 @@ impl CertificateIssuer {
         };
         record.add(issued).map_err(RenewError::NotRecorded)?;
         Ok(certified)
+    }
+
+    /// Revokes the certificates of `node` from before this `generation`. Durable on return.
+    pub(crate) async fn retire(
+        &self,
+        endpoint: &Endpoint,
+        node: &PeerIdentity,
+        generation: u64,
+    ) -> Result<(), Status> {
+        // A thief of the key must not revoke the future certificates of its node.
+        let before = generation.min(endpoint.next_generation(node.node_id));
+        let revocation = self
+            .authority
+            .revoke(RevocationSubject::EarlierCertificates(node.node_id, node.role), before);
+        let revocation = revocation.map_err(|e| Status::new(Code::Internal, e.to_string()))?;
+        endpoint.revoke(&revocation).await.map_err(|e| Status::new(Code::Internal, e.to_string()))
     }
 
     /// Records this node's own certificate, from any source.
@@ -193,25 +210,40 @@ impl CertificateIssuer {
         self.issued.lock().add(own)
     }
 
-    /// Returns the recorded certificates of one node, or of all nodes. `is_revoked` determines
-    /// which of them are revoked.
-    fn issued(
-        &self,
-        node_id: Option<NodeId>,
-        is_revoked: impl Fn(NodeId, &CertificateHash) -> bool,
-    ) -> IssuedList {
+    /// Returns the recorded certificates of one node, or of all nodes.
+    fn issued(&self, node_id: Option<NodeId>, revocations: &[Revocation]) -> IssuedList {
+        let revoked: BTreeMap<_, _> =
+            revocations.iter().map(|it| (it.subject(), it.signed_at())).collect();
         let record = self.issued.lock();
-        let of = record.all().iter().filter(|issued| node_id.is_none_or(|id| id == issued.node_id));
-        let entries = of.map(|issued| IssuedSummary {
-            at: issued.at,
-            node_id: issued.node_id,
-            role: issued.role.to_string(),
-            by: issued.by,
-            from: issued.from.map(|from| from.to_string()),
-            certificate: issued.certificate.to_string(),
-            revoked: is_revoked(issued.node_id, &issued.certificate),
-        });
-        IssuedList { entries: entries.collect(), dropped: record.dropped() }
+        // The record has only seconds. Of the certificates up to a rotation, the last one stays.
+        let mut rotated = BTreeMap::new();
+        for (position, issued) in record.all().iter().enumerate() {
+            let end =
+                revoked.get(&RevocationSubject::EarlierCertificates(issued.node_id, issued.role));
+            if end.is_some_and(|end| issued.at <= end.div_ceil(1_000_000)) {
+                rotated.insert((issued.node_id, issued.role), position);
+            }
+        }
+
+        let mut entries = Vec::new();
+        for (position, issued) in record.all().iter().enumerate() {
+            if node_id.is_some_and(|id| id != issued.node_id) {
+                continue;
+            }
+            let is_revoked = revoked.contains_key(&RevocationSubject::Node(issued.node_id))
+                || revoked.contains_key(&RevocationSubject::Certificate(issued.certificate))
+                || rotated.get(&(issued.node_id, issued.role)).is_some_and(|kept| position < *kept);
+            entries.push(IssuedSummary {
+                at: issued.at,
+                node_id: issued.node_id,
+                role: issued.role.to_string(),
+                by: issued.by,
+                from: issued.from.map(|from| from.to_string()),
+                certificate: issued.certificate.to_string(),
+                revoked: is_revoked,
+            });
+        }
+        IssuedList { entries, dropped: record.dropped() }
     }
 
     /// Returns the rights of the recorded certificates with limits, by their hash.
@@ -239,8 +271,8 @@ impl CertificateIssuer {
             );
             return Err(JoinRefusal::Failed);
         }
-        let certify = |node_id, role, rights: &Rights| {
-            self.authority.certify_with(node_id, role, rights, public_key).map_err(|e| {
+        let certify = |node_id, role, rights: &Rights, generation| {
+            self.authority.certify_at(node_id, role, rights, public_key, generation).map_err(|e| {
                 tracing::error!("cannot issue a certificate for node {node_id}: {e}");
                 JoinRefusal::Failed
             })
@@ -348,7 +380,7 @@ mod tests {
         let hash = certified.hash().to_string();
         key.into_identity(certified, &token.authority()).unwrap();
         // The record contains the issued certificate, but not the refused request.
-        let list = open(ClusterAuthority::generate().unwrap(), old_hash).issued(None, |_, _| false);
+        let list = open(ClusterAuthority::generate().unwrap(), old_hash).issued(None, &[]);
         let [entry] = &list.entries[..] else { panic!("{list:?}") };
         assert_eq!((&entry.certificate, entry.by), (&hash, IssuedBy::Token));
         assert_eq!(entry.from.as_deref(), Some("127.0.0.1:9"));
@@ -392,7 +424,7 @@ mod tests {
         let after = open(new);
         let again = after.redeem(&token, &key, from, now).map(|certified| certified.hash());
         assert_eq!(again, Err(JoinRefusal::Used), "the first certificate is {first}");
-        assert_eq!(after.issued(None, |_, _| false).entries.len(), 1);
+        assert_eq!(after.issued(None, &[]).entries.len(), 1);
     }
 
     /// No node may hold a certificate that is missing from the record.
@@ -424,14 +456,15 @@ mod tests {
         let join = || issuer.redeem(&token.verifier(), &key.public(), from, now);
         let new_key = NodeKey::generate().unwrap();
         let renewal = Renewal::new(&new_key, &member.peer()).unwrap();
-        let renew = || issuer.renew(&member.peer(), member.rights(), &renewal, Some(from), now);
+        let renew = || issuer.renew(&member.peer(), member.rights(), &renewal, Some(from), 1);
         assert_eq!(join().unwrap_err(), JoinRefusal::Failed);
         assert!(matches!(renew().unwrap_err(), RenewError::NotRecorded(_)));
-        assert!(issuer.issued(None, |_, _| false).entries.is_empty());
+        assert!(issuer.issued(None, &[]).entries.is_empty());
         // When the record can be written again, the same key can repeat the request.
         std::fs::create_dir(&gone).unwrap();
         let (joined, renewed) = (join().unwrap().hash(), renew().unwrap().hash());
-        let list = issuer.issued(None, |id, _| id == 7);
+        let revocation = issuer.authority.revoke(RevocationSubject::Node(7), 0).unwrap();
+        let list = issuer.issued(None, &[revocation]);
         let found: Vec<_> =
             list.entries.iter().map(|e| (e.certificate.clone(), e.by, e.revoked)).collect();
         assert_eq!(
@@ -441,11 +474,11 @@ mod tests {
                 (renewed.to_string(), IssuedBy::Renewal, true)
             ]
         );
-        assert_eq!(issuer.issued(Some(7), |_, _| false).entries.len(), 1);
+        assert_eq!(issuer.issued(Some(7), &[]).entries.len(), 1);
         for _ in 0..59 {
             let key = NodeKey::generate().unwrap();
             let request = Renewal::new(&key, &member.peer()).unwrap();
-            issuer.renew(&member.peer(), member.rights(), &request, Some(from), now).unwrap();
+            issuer.renew(&member.peer(), member.rights(), &request, Some(from), 1).unwrap();
         }
         assert!(matches!(renew().unwrap_err(), RenewError::TooOften(7)));
     }

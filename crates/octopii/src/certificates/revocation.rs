@@ -4,19 +4,24 @@ use std::io;
 use std::sync::Arc;
 
 use octopii_rpc::{Code, Status};
+use octopii_transport::internal::split_revocations;
 use octopii_transport::{
     Endpoint, Revocation, RevocationStore, RevocationSubject, RevokeError, Right,
 };
 use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 
 use crate::certificates::issuing::CertificateIssuer;
 use crate::certificates::now;
 use crate::data_dir::LeasedFile;
+use crate::error::DataDirError;
 use crate::service::builtins::BuiltinRouter;
-use crate::service::{require_administrator, require_operator};
+use crate::service::require_operator;
 
 pub(crate) const REVOKE: &str = "octopii.revoke";
 pub(crate) const LIST_REVOKED: &str = "octopii.revoked";
+/// Returns the revocations with their signatures, for a backup.
+pub(crate) const SIGNED: &str = "octopii.signed_revocations";
 
 /// Request for a revocation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,13 +48,28 @@ pub struct RevokedSummary {
     pub at: u64,
 }
 
-/// Maximum size of the file `revocations` in bytes. A full list of revocations is far shorter.
-pub(crate) const MAX_FILE: u64 = 1 << 20;
+/// Maximum size of a file with revocations, in bytes. A full list of revocations is shorter.
+pub(crate) const MAX_FILE: u64 = 2 << 20;
 
-/// In the file `revocations`, each revocation has [`Revocation::LEN`] bytes and its own signature.
-impl RevocationStore for LeasedFile {
+/// The files `revocations` and `rotations`. Each entry has [`Revocation::LEN`] bytes and its own
+/// signature.
+#[derive(Debug)]
+pub(crate) struct RevocationFiles(pub(crate) [LeasedFile; 2]);
+
+impl RevocationFiles {
+    pub(crate) fn read(&self) -> Result<Vec<u8>, DataDirError> {
+        let mut list = Vec::new();
+        for file in &self.0 {
+            list.extend(file.read(MAX_FILE)?.unwrap_or_default());
+        }
+        Ok(list)
+    }
+}
+
+impl RevocationStore for RevocationFiles {
     fn store(&self, revocations: &[u8]) -> io::Result<()> {
-        self.write(revocations)
+        let mut parts = self.0.iter().zip(split_revocations(revocations));
+        parts.try_for_each(|(file, part)| file.write(&part))
     }
 }
 
@@ -64,22 +84,31 @@ pub(crate) fn register(
         Right::Unlimited,
         &state,
         async |(endpoint, issuer), context, request: RevokeRequest| {
-            match request {
-                // The authority has signed the revocation, so the sender is irrelevant.
-                RevokeRequest::Signed(_) => require_administrator(&context)?,
-                RevokeRequest::Node(_) | RevokeRequest::Certificate(_) => {
-                    require_operator(&context)?;
-                }
+            // If the authority has signed the revocation, any node may pass it on.
+            let is_signed = matches!(request, RevokeRequest::Signed(_));
+            if !is_signed || !context.peer.role.may_administer() {
+                require_operator(&context)?;
             }
             let revocation = signed(request, issuer.as_deref())?;
             endpoint.revoke(&revocation).await.map_err(revoke_status)
         },
     );
-    router.add(LIST_REVOKED, Right::Unlimited, endpoint, async |endpoint, context, (): ()| {
-        require_administrator(&context)?;
-        Ok(endpoint.durable_revocations().iter().map(RevokedSummary::from).collect::<Vec<_>>())
+    router.add_for_administrators(LIST_REVOKED, endpoint, |endpoint, (): ()| async move {
+        let revocations = endpoint.durable_revocations();
+        Ok(revocations.iter().filter_map(RevokedSummary::of).collect::<Vec<_>>())
     });
-    router.describe_response::<()>(REVOKE).describe_response::<Vec<RevokedSummary>>(LIST_REVOKED);
+    router.add_for_administrators(SIGNED, endpoint, |endpoint, (): ()| async move {
+        Ok(ByteBuf::from(encode(&endpoint)))
+    });
+    router
+        .describe_response::<()>(REVOKE)
+        .describe_response::<Vec<RevokedSummary>>(LIST_REVOKED)
+        .describe_response::<ByteBuf>(SIGNED);
+}
+
+/// Returns the revocations that are in force at `endpoint`, in one list.
+pub(crate) fn encode(endpoint: &Endpoint) -> Vec<u8> {
+    endpoint.revocations().iter().flat_map(Revocation::to_bytes).collect()
 }
 
 fn signed(
@@ -116,12 +145,14 @@ fn revoke_status(e: RevokeError) -> Status {
     Status::new(code, e.to_string())
 }
 
-impl From<&Revocation> for RevokedSummary {
-    fn from(revocation: &Revocation) -> Self {
+impl RevokedSummary {
+    /// Returns `None` for the end of a rotation, which nobody has asked for.
+    fn of(revocation: &Revocation) -> Option<Self> {
         let (node_id, certificate) = match revocation.subject() {
             RevocationSubject::Node(id) => (Some(id), None),
             RevocationSubject::Certificate(hash) => (None, Some(hash.to_string())),
+            RevocationSubject::EarlierCertificates(..) => return None,
         };
-        Self { node_id, certificate, at: revocation.signed_at() }
+        Some(Self { node_id, certificate, at: revocation.signed_at() })
     }
 }

@@ -5,17 +5,21 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, CodecError, Status};
+use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Status};
 use octopii_transport::internal::{expiry_of, renewal_of};
 use octopii_transport::{
     Address, CertificateHash, Endpoint, Identity, IdentityError, IssuedCertificate, NodeKey,
-    PeerRole, RevocationSubject, RevokeError, Right,
+    PeerRole, RevocationSubject, RevokeError,
 };
 use octopii_vfs::{FileKind, Vfs};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use tokio::task::AbortHandle;
 
-use crate::certificates::issuing::{CertificateIssuer, RENEW, RenewError, Renewal, renew_status};
+use crate::certificates::issuing::{
+    CertificateIssuer, RENEW, RETIRE, RenewError, Renewal, renew_status,
+};
 use crate::certificates::renewal::follow_renewals;
 use crate::certificates::{control_executor, now};
 use crate::config::ExternalIdentity;
@@ -25,9 +29,10 @@ use crate::data_dir::identity_files::{
 };
 use crate::error::{DataDirError, io_error};
 use crate::service::builtins::BuiltinRouter;
-use crate::service::{connect_to_member, require_administrator};
+use crate::service::connect_to_member;
 
-/// Error of an identity change. The node keeps its current identity.
+/// Error of an identity change. The node keeps its current identity, unless the error says
+/// otherwise.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RotateError {
@@ -48,6 +53,9 @@ pub enum RotateError {
     /// The issuing node returned no certificate.
     #[error("the issuing node returned no certificate: {0}")]
     NotIssued(Status),
+    /// The node uses its new key, but the issuing node has not revoked the old one.
+    #[error("the node has a new key, but its old key still works, so rotate it again: {0}")]
+    OldKeyStays(Status),
     /// The new authority could not sign the revocations of the old authority, so the change would
     /// lose them.
     #[error(
@@ -161,7 +169,8 @@ impl IdentityRotator {
         }))
     }
 
-    /// Creates a new key and gets a certificate for it. Stores both, then uses them.
+    /// Creates a new key and gets a certificate for it. Stores both, uses them, and then has the
+    /// earlier certificates revoked.
     ///
     /// If the future is dropped before the issuing node has answered, the old key remains in use.
     /// Later, the change completes.
@@ -184,7 +193,7 @@ impl IdentityRotator {
         };
         let change_lock = Arc::clone(&inner.changing).lock_owned().await;
         let key = NodeKey::generate()?;
-        let certified = inner.request_certificate(&key, issuer).await?;
+        let certified = inner.request_certificate(&key, issuer.as_ref()).await?;
         // This check precedes the replacement of the old key. Any node may have answered, but only
         // an authority that this node trusts can have signed the certificate.
         let identity = inner.endpoint.identity().renewed(key, certified)?;
@@ -203,6 +212,8 @@ impl IdentityRotator {
             };
             control_executor(&rotation.endpoint).blocking(writing).await?;
             rotation.activate(&identity)?;
+            let retiring = rotation.retire_earlier_keys(&identity, issuer.as_ref());
+            retiring.await.map_err(RotateError::OldKeyStays)?;
             drop(change_lock);
             Ok(identity.hash())
         };
@@ -244,14 +255,11 @@ impl IdentityRotator {
     }
 
     pub(crate) fn register(&self, router: &mut BuiltinRouter) {
-        router.add(
+        router.add_for_administrators(
             ROTATE,
-            Right::Unlimited,
             self,
-            async |rotation, context, issuer: Option<Address>| {
-                require_administrator(&context)?;
-                let hash = rotation.rotate(issuer).await.map_err(status)?;
-                Ok(hash.to_string())
+            |rotation, issuer: Option<Address>| async move {
+                Ok(rotation.rotate(issuer).await.map_err(status)?.to_string())
             },
         );
         router.describe_response::<String>(ROTATE);
@@ -346,7 +354,7 @@ impl IdentityRotatorInner {
     async fn request_certificate(
         &self,
         key: &NodeKey,
-        issuer: Option<Address>,
+        issuer: Option<&Address>,
     ) -> Result<IssuedCertificate, RotateError> {
         let identity = self.endpoint.identity();
         let peer = identity.peer();
@@ -354,32 +362,55 @@ impl IdentityRotatorInner {
         // An issuing node issues its own certificate and ignores `issuer`.
         if let Some(own) = &self.issuer {
             let own = Arc::clone(own);
-            let renewing =
-                move || own.renew(&peer, identity.rights(), &request, None, SystemTime::now());
+            let generation = self.endpoint.next_generation(peer.node_id);
+            let renewing = move || own.renew(&peer, identity.rights(), &request, None, generation);
             let renewed = control_executor(&self.endpoint).blocking(renewing).await;
             let certified = renewed.map_err(|e| RotateError::NotIssued(renew_status(&e)))?;
             tracing::info!(node_id = peer.node_id, certificate = %certified.hash(), "renewed the certificate of this node");
             return Ok(certified);
         }
         let addr = issuer.ok_or(RotateError::NoIssuer)?;
-        let unreadable = |e: CodecError| RotateError::NotIssued(e.into());
-        let request = Bytes::from(Bincode::encode(&request).map_err(unreadable)?);
-        let mut tries = 0;
-        // A second certificate does no harm. The first call may have used a connection to a
-        // previous process of the issuing node, whose reset can arrive before or after the request.
-        let may_help = |code: Code| code == Code::Unavailable || code.is_outcome_unknown();
-        let answer = loop {
-            tries += 1;
-            let connection = connect_to_member(&self.endpoint, &addr)
-                .await
-                .map_err(|e| RotateError::NotIssued(e.status))?;
-            match self.rpc.call_on(&connection, RENEW, request.clone(), RENEW_TIMEOUT).await {
-                Err(status) if tries < RENEW_TRIES && may_help(status.code) => {}
-                answered => break answered.map_err(RotateError::NotIssued)?,
-            }
-        };
-        let bytes: Vec<u8> = Bincode::decode(&answer).map_err(unreadable)?;
+        let bytes: Vec<u8> =
+            self.ask_issuer(addr, RENEW, &request).await.map_err(RotateError::NotIssued)?;
         Ok(IssuedCertificate::from_bytes(&bytes)?)
+    }
+
+    /// Has the certificates from before the `current` one revoked.
+    async fn retire_earlier_keys(
+        &self,
+        current: &Identity,
+        issuer: Option<&Address>,
+    ) -> Result<(), Status> {
+        match (&self.issuer, issuer) {
+            (Some(own), _) => {
+                own.retire(&self.endpoint, &current.peer(), current.generation()).await
+            }
+            (None, Some(addr)) if current.generation() > 0 => {
+                self.ask_issuer(addr, RETIRE, &current.generation()).await
+            }
+            _ => Err(Status::new(Code::Unimplemented, "upgrade the issuing node to 0.2.0 first")),
+        }
+    }
+
+    /// Sends a request that may be repeated. The first call may have used a connection to a
+    /// previous process of the issuing node, whose reset can arrive before or after the request.
+    async fn ask_issuer<T: DeserializeOwned>(
+        &self,
+        addr: &Address,
+        method: &str,
+        request: &(impl Serialize + Sync),
+    ) -> Result<T, Status> {
+        let request = Bytes::from(Bincode::encode(request)?);
+        let may_help = |code: Code| code == Code::Unavailable || code.is_outcome_unknown();
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            let connection = connect_to_member(&self.endpoint, addr).await?;
+            match self.rpc.call_on(&connection, method, request.clone(), RENEW_TIMEOUT).await {
+                Err(status) if tries < RENEW_TRIES && may_help(status.code) => {}
+                answered => return Ok(Bincode::decode(&answered?)?),
+            }
+        }
     }
 }
 
@@ -389,6 +420,7 @@ fn status(e: RotateError) -> Status {
         RotateError::DataDir(_)
         | RotateError::Identity(_)
         | RotateError::RevocationsNotSigned(_) => Code::Internal,
+        RotateError::OldKeyStays(_) => Code::Aborted,
         RotateError::ShuttingDown => Code::Unknown,
         _ => Code::FailedPrecondition,
     };

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_raft::internal::DIVERGED;
 use octopii_raft::{
     BootstrapError, Consensus, ConsensusError, PeerProgress, Status as ConsensusStatus,
 };
@@ -64,9 +63,7 @@ impl OctopiiNode {
     pub async fn changed_since(&self, revision: u64) -> Result<u64, ConsensusError> {
         let consensus = self.consensus()?;
         let reached = consensus.reached(revision.saturating_add(1)).await?;
-        if consensus.is_diverged() {
-            return Err(ConsensusError::Unreadable(DIVERGED.to_owned()));
-        }
+        consensus.check_trusted()?;
         Ok(reached)
     }
 

@@ -11,7 +11,7 @@ impl OctopiiNode {
     /// An issuing node issues the certificate itself. Any other node requests it from `issuer`.
     ///
     /// The node stores the new identity durably, then uses it for new connections. Existing
-    /// connections continue. The old certificate remains valid until it is revoked.
+    /// connections continue. The issuing node then revokes all earlier certificates of this id.
     ///
     /// If the future is dropped, the change either completes or does not happen.
     #[compile_once]

@@ -112,7 +112,8 @@ keys! { |draft, value|
         /// contain `{role}`. If unset, the role is `member`.
         "external_identity.role" => draft.external().role = Some(value.word()?);
     }
-    /// Directory in which the node stores its state. See [what the data directory
+    /// Directory in which the node stores its state. In a configuration file, a relative path is
+    /// relative to that file. See [what the data directory
     /// contains](configuration.md#the-data-directory).
     config.data_dir = value.path()?;
     /// UDP address to listen on.
@@ -133,8 +134,8 @@ keys! { |draft, value|
     config.call_timeout = value.time(..)?;
     /// Maximum number of received files that are queued for your program to collect with
     /// `Peer::recv_chunk_verified`. If the queue overflows, the peer with the most queued files
-    /// loses its oldest file from the queue, and a warning is logged. That file stays on disk, in
-    /// `inbox/`.
+    /// loses its oldest file from the queue, and the next call for that peer fails. That file stays
+    /// on disk, in `inbox/`.
     config.chunk_queue = value.number(COUNT)?;
     /// What to do if a received file has the same name as a file in the node's `inbox/` directory:
     /// `keep-both`, `replace`, `skip` or `refuse`.

@@ -2,13 +2,15 @@
 
 use std::ffi::OsString;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use octopii_vfs::internal::{ContentKind, classify_content};
+use octopii_vfs::{RealVfs, Vfs};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::keys::{ALIASES, ConfigDraft, KEYS, SettingKey, SettingValue};
+use super::variables::{Misspelling, find_misspelt_variable, unknown_variables};
 use super::{Config, ConfigError, Settings};
 
 /// Maximum size of a configuration file in bytes.
@@ -33,7 +35,10 @@ impl Config {
     /// The file can also contain the fields of [`Settings`]. This function checks them, but they
     /// take effect only through [`NodeBuilder::settings`](crate::NodeBuilder::settings).
     ///
-    /// Unknown keys are errors. So is a `durability` other than `"synced"`.
+    /// A relative `data_dir` in the file is relative to the file's directory.
+    ///
+    /// Unknown keys are errors. So are an empty file, a misspelt variable, and a `durability` other
+    /// than `"synced"`.
     pub fn load(file: Option<&Path>) -> Result<Self, ConfigError> {
         Ok(Self::load_with_settings(file)?.0)
     }
@@ -41,9 +46,29 @@ impl Config {
     /// Combines [`load`](Self::load) and [`Settings::load`]. Reads the file only once, so it can be
     /// a pipe.
     pub fn load_with_settings(file: Option<&Path>) -> Result<(Self, Settings), ConfigError> {
+        let names = ALIASES.iter().map(|(alias, _)| *alias).chain(KEYS.iter().map(|key| key.name));
+        let known: Vec<_> = names.map(SettingKey::variable).collect();
+        if let Some(Misspelling { typed, meant }) = find_misspelt_variable(&known) {
+            let reason = format!("there is no such setting: rename the variable to {meant}");
+            return Err(ConfigError::Invalid { origin: typed, reason });
+        }
+        for name in unknown_variables(&known) {
+            tracing::warn!("{name} is no setting of Octopii, and has no effect");
+        }
+
         let variable = |name: &str| std::env::var_os(name);
         let Some(path) = file else { return combine("", "the environment", variable) };
-        combine(&read(path)?, &path.display().to_string(), variable)
+        let text = read(path)?;
+        let origin = path.display().to_string();
+        let (mut config, settings) = combine(&text, &origin, variable)?;
+        let is_in_file =
+            DeTable::parse(&text).is_ok_and(|it| it.get_ref().contains_key("data_dir"));
+        if is_in_file && variable(&SettingKey::variable("data_dir")).is_none_or(|it| it.is_empty())
+        {
+            config.data_dir = locate_data_dir(path, &config.data_dir)
+                .map_err(|reason| ConfigError::Invalid { origin, reason })?;
+        }
+        Ok((config, settings))
     }
 }
 
@@ -53,9 +78,46 @@ pub fn load_file_alone(path: &Path) -> Result<Config, ConfigError> {
 }
 
 fn read(path: &Path) -> Result<String, ConfigError> {
-    octopii_vfs::read_file(&octopii_vfs::RealVfs, path, MAX_FILE)
-        .and_then(octopii_vfs::decode_text)
-        .map_err(|e| ConfigError::Read { path: path.to_owned(), reason: e.to_string() })
+    let unreadable = |reason| ConfigError::Read { path: path.to_owned(), reason };
+    let text = octopii_vfs::read_file(&RealVfs, path, MAX_FILE).and_then(octopii_vfs::decode_text);
+    let text = text.map_err(|e| unreadable(e.to_string()))?;
+    if DeTable::parse(&text).is_ok_and(|table| table.get_ref().is_empty()) {
+        let reason = "it is empty, or has only comments: write the settings into it, or start \
+                      without the file";
+        return Err(unreadable(reason.to_owned()));
+    }
+    Ok(text)
+}
+
+/// Returns the directory that the configuration `file` means by `data_dir`.
+fn locate_data_dir(file: &Path, data_dir: &Path) -> Result<PathBuf, String> {
+    // A pipe has no directory.
+    let has_directory = file.is_file() && !file.starts_with("/dev/fd") && file != "/dev/stdin";
+    if !has_directory {
+        return Ok(data_dir.to_owned());
+    }
+
+    // Up to 0.1.6, the node has put its data below the working directory.
+    let beside_file = file.with_file_name("").join(data_dir);
+    let with_data = |dir: &Path| RealVfs.canonicalize(&dir.join("node.toml")).ok();
+    match (with_data(&beside_file), with_data(data_dir)) {
+        (Some(new), Some(old)) if new != old => Err(format!(
+            "data_dir is relative, and both {} and {} belong to a node: write the absolute path \
+             of the right directory into the file",
+            new.display(),
+            old.display()
+        )),
+        (None, Some(old)) => {
+            tracing::warn!(
+                "data_dir is relative to {}, but this node's data is in {}: write that path into \
+                 the file",
+                file.display(),
+                old.with_file_name("").display()
+            );
+            Ok(data_dir.to_owned())
+        }
+        _ => Ok(beside_file),
+    }
 }
 
 impl Settings {

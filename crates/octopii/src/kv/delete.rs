@@ -4,9 +4,10 @@
 //! apply it too.
 
 use octopii_macros::compile_once;
-use octopii_raft::{KeyRange, KvQuery, KvResponse};
+use octopii_raft::{KeyRange, KvQuery, KvResponse, Operation};
 use octopii_rpc::{Code, Status};
 
+use super::transaction::{Committed, empty_prefix};
 use super::{Kv, other_machine};
 
 /// Result of [`Kv::delete_range`].
@@ -29,13 +30,28 @@ impl Kv {
     /// see the intermediate states, and a key that is written meanwhile can stay.
     ///
     /// After an error or a cancellation, some keys can be gone. Call it again to remove the others.
+    ///
+    /// Refuses the empty prefix, which often comes from a variable that is not set.
     pub async fn delete_range(&self, keys: impl Into<KeyRange>) -> Result<Deleted, Status> {
-        self.delete_keys(keys.into()).await
+        let keys = keys.into();
+        if keys == KeyRange::prefix("") {
+            return Err(empty_prefix());
+        }
+        self.delete_keys(keys).await
+    }
+
+    /// Removes every key of the store, like [`delete_range`](Self::delete_range).
+    pub async fn delete_all(&self) -> Result<Deleted, Status> {
+        self.delete_keys(KeyRange::prefix("")).await
+    }
+
+    async fn delete_at_once(&self, keys: KeyRange) -> Result<Committed, Status> {
+        self.transaction().run(Operation::Delete(keys)).commit().await
     }
 
     #[compile_once]
     async fn delete_keys(&self, keys: KeyRange) -> Result<Deleted, Status> {
-        match self.transaction().delete_range(keys.clone()).commit().await {
+        match self.delete_at_once(keys.clone()).await {
             Ok(done) => {
                 return Ok(Deleted { revision: done.revision, deleted: done.deleted, steps: 1 });
             }
@@ -60,7 +76,7 @@ impl Kv {
             }
             let step =
                 KeyRange { start: rest.start, end: step_end.clone().or_else(|| rest.end.clone()) };
-            let committed = self.transaction().delete_range(step).commit().await?;
+            let committed = self.delete_at_once(step).await?;
             done.revision = committed.revision;
             done.deleted += committed.deleted;
             done.steps += 1;

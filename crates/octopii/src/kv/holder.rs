@@ -84,7 +84,7 @@ impl OctopiiNode {
     #[doc(hidden)]
     pub fn applied_revision(&self) -> Option<u64> {
         let consensus = self.consensus().ok()?;
-        (!consensus.is_diverged()).then(|| consensus.local_revision())
+        consensus.check_trusted().is_ok().then(|| consensus.local_revision())
     }
 
     /// Returns the current revision of the store, even if this node has diverged.
@@ -92,7 +92,7 @@ impl OctopiiNode {
     #[compile_once]
     pub async fn cluster_revision(&self) -> Result<u64, Status> {
         match self.consensus() {
-            Ok(consensus) if consensus.is_diverged() => {
+            Ok(consensus) if consensus.check_trusted().is_err() => {
                 consensus.leader_revision().await.map_err(nested_query_status)
             }
             _ => self.kv().revision().await,

@@ -7,8 +7,9 @@ use octopii_raft::KvCommand;
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep};
 
+use super::lease_time::LeaseTime;
 use super::{Kv, KvBackend};
 use crate::service::nested_query_status;
 use crate::service::renewals::LeaseRenewalBatcher;
@@ -20,7 +21,7 @@ impl Kv {
     /// a lease that it has created expires after `ttl`.
     #[compile_once]
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Status> {
-        let asked = self.executor().now();
+        let asked = LeaseTime::starting(self.executor().now());
         Ok(Lease::keep(self, self.grant_lease(ttl).await?, ttl, asked))
     }
 
@@ -83,7 +84,7 @@ pub struct Lease {
     id: u64,
     pub(super) ttl: Duration,
     /// Closed when the renewals have ended.
-    end: watch::Receiver<Instant>,
+    end: watch::Receiver<LeaseTime>,
     renewing: JoinHandle<()>,
 }
 
@@ -105,7 +106,7 @@ impl Lease {
 
     /// Waits until the lease is gone, or is about to expire because no renewal has succeeded in
     /// time. Also returns when the node is shut down or the client is closed, which stops the
-    /// renewals. Cancel-safe.
+    /// renewals. The time in which the machine is suspended counts. Cancel-safe.
     pub async fn lost(&self) {
         // This returns when the channel is closed.
         let _ = self.end.clone().wait_for(|_| false).await;
@@ -114,7 +115,9 @@ impl Lease {
     /// Returns the time until [`lost`](Self::lost) returns, unless a further renewal succeeds.
     pub fn remaining(&self) -> Duration {
         match self.end.has_changed() {
-            Ok(_) => self.end.borrow().saturating_duration_since(self.kv.executor().now()),
+            Ok(_) => {
+                self.end.borrow().instant().saturating_duration_since(self.kv.executor().now())
+            }
             Err(_) => Duration::ZERO,
         }
     }
@@ -126,7 +129,7 @@ impl Lease {
     }
 
     /// Starts to renew a lease. The request that has granted it began at `asked`.
-    pub(super) fn keep(kv: &Kv, id: u64, ttl: Duration, asked: Instant) -> Self {
+    pub(super) fn keep(kv: &Kv, id: u64, ttl: Duration, asked: LeaseTime) -> Self {
         let (extend, end) = watch::channel(safe_end(asked, ttl));
         let own = kv.clone();
         let renewing = kv.executor().spawn(async move {
@@ -148,8 +151,8 @@ impl Drop for Lease {
 
 /// Returns the time at which the holder gives up a lease. It counts from the start of the request,
 /// and keeps a margin, so that the holder can stop its work before the leader ends the lease.
-fn safe_end(asked: Instant, ttl: Duration) -> Instant {
-    asked + ttl - ttl / 10
+fn safe_end(asked: LeaseTime, ttl: Duration) -> LeaseTime {
+    asked + (ttl - ttl / 10)
 }
 
 /// Renews a lease until that fails.
@@ -157,14 +160,16 @@ async fn keep_alive(
     kv: &Kv,
     id: u64,
     ttl: Duration,
-    mut renewed: Instant,
-    end: watch::Sender<Instant>,
+    mut renewed: LeaseTime,
+    end: watch::Sender<LeaseTime>,
 ) {
     loop {
-        sleep_until(kv.renewals().align(renewed + ttl / 3, ttl / 6)).await;
+        let start = renewed.instant();
+        let due = kv.renewals().align(start + ttl / 3, ttl / 6);
+        (renewed + (due - start)).reached().await;
         let renewing = async {
             loop {
-                let asked = Instant::now();
+                let asked = LeaseTime::starting(Instant::now());
                 match kv.renew_lease(id).await {
                     Ok(()) => return Some(asked),
                     Err(status) if status.code == Code::FailedPrecondition => return None,
@@ -172,10 +177,11 @@ async fn keep_alive(
                 }
             }
         };
-        match timeout_at(safe_end(renewed, ttl), renewing).await {
-            Ok(Some(asked)) => renewed = asked,
-            Ok(None) | Err(_) => return,
-        }
+        renewed = tokio::select! {
+            biased;
+            asked = renewing => match asked { Some(asked) => asked, None => return },
+            () = safe_end(renewed, ttl).reached() => return,
+        };
         end.send_replace(safe_end(renewed, ttl));
     }
 }

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::Kv;
 use super::lease::Lease;
+use super::lease_time::LeaseTime;
 use super::lock_queue::{LockCandidate, UnlockGuard, is_outage, key_of, unavailable};
 use super::transaction::Transaction;
 use crate::client::deny_if_revoked;
@@ -227,7 +228,7 @@ impl Kv {
             }
         };
         if lease.ttl < ttl {
-            let asked = self.executor().now();
+            let asked = LeaseTime::starting(self.executor().now());
             let id = lease.id();
             let reply = self
                 .ask_queue(&LockCommand::Prolong { name: name.to_owned(), lease: id, ttl })
@@ -339,19 +340,24 @@ impl Lock {
     /// Releases the lock by revoking its lease. The same command gives the lock to the first
     /// waiter.
     ///
-    /// It also succeeds for a lock that is lost: use [`release_checked`](Self::release_checked) to
-    /// find out whether it was.
+    /// Fails with [`Code::Aborted`] if the lock has not lasted until now, because another process
+    /// may have held it meanwhile. [`lost`](Self::lost) may report such a loss only after your work
+    /// has finished.
     ///
-    /// After an error or a dropped future, the lock behaves as if it had been dropped.
+    /// After another error or a dropped future, the lock behaves as if it had been dropped.
     pub async fn release(self) -> Result<(), Status> {
-        self.lease.revoke().await?;
-        self.revocation.into_iter().for_each(UnlockGuard::cancel);
-        Ok(())
+        let key = self.key.clone();
+        if self.release_checked().await? {
+            return Ok(());
+        }
+        let message = format!(
+            "the lock {key} was lost, so another process may have held it at the same time: check \
+             the results of this work, and raise the lock's time to live"
+        );
+        Err(Status::new(Code::Aborted, message).nested())
     }
 
-    /// Like [`release`](Self::release), but returns whether the lock has lasted until now. If not,
-    /// another process may have held it meanwhile. [`lost`](Self::lost) may report such a loss only
-    /// after your work has finished.
+    /// Like [`release`](Self::release), but returns `false` for a lost lock.
     ///
     /// An error says nothing about the work that you have done under the lock.
     #[compile_once]
@@ -365,11 +371,13 @@ impl Lock {
             }
             found => found?.1.is_some_and(|entry| entry.modified == self.token),
         };
-        match self.release().await {
-            Err(status) if has_lasted => Err(status),
+        match self.lease.revoke().await {
+            Ok(()) => self.revocation.into_iter().for_each(UnlockGuard::cancel),
+            Err(status) if has_lasted => return Err(status),
             // An error must not hide the loss. The lease then ends after its time to live.
-            _ => Ok(has_lasted),
+            Err(_) => {}
         }
+        Ok(has_lasted)
     }
 }
 

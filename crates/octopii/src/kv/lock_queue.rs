@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::lease::Lease;
+use super::lease_time::LeaseTime;
 use super::watch::WatchError;
 use super::{Kv, KvBackend, other_machine};
 use crate::client::deny_if_revoked;
@@ -56,7 +57,7 @@ impl Kv {
         waits: bool,
     ) -> Result<Option<LockCandidate>, Status> {
         let revocation = |lease| UnlockGuard::revoking(self, lease);
-        let asked = Instant::now();
+        let asked = LeaseTime::starting(Instant::now());
         let command =
             LockCommand::Acquire { name: name.clone(), lease: LockLease::New(ttl), waits };
         match self.ask_queue(&command).await? {

@@ -3,14 +3,19 @@
 use octopii_raft::{
     Condition, KeyRange, KvCommand, KvEntry, KvReply, KvResponse, KvTransaction, Operation,
 };
-use octopii_rpc::Status;
+use octopii_rpc::{Code, Status};
 
 use super::{Kv, other_machine};
 
 impl Kv {
     /// Starts a transaction. Nothing is sent before [`Transaction::commit`].
     pub fn transaction(&self) -> Transaction<'_> {
-        Transaction { kv: self, steps: KvTransaction::default(), is_otherwise: false }
+        Transaction {
+            kv: self,
+            steps: KvTransaction::default(),
+            is_otherwise: false,
+            has_empty_prefix: false,
+        }
     }
 }
 
@@ -25,6 +30,7 @@ pub struct Transaction<'a> {
     kv: &'a Kv,
     steps: KvTransaction,
     is_otherwise: bool,
+    has_empty_prefix: bool,
 }
 
 /// Result of a [`Transaction`].
@@ -80,13 +86,16 @@ impl Transaction<'_> {
     /// Removes all keys in a range. For more keys than fit into a transaction, use
     /// [`Kv::delete_range`].
     ///
-    /// The empty prefix removes all keys. It logs a warning, because it often comes from a variable
-    /// that is not set.
-    pub fn delete_range(self, keys: KeyRange) -> Self {
-        if keys == KeyRange::prefix("") {
-            tracing::warn!(target: "octopii::advice", "the prefix is empty, so the deletion covers all keys");
-        }
+    /// The commit refuses the empty prefix, which often comes from a variable that is not set.
+    pub fn delete_range(mut self, keys: KeyRange) -> Self {
+        self.has_empty_prefix |= keys == KeyRange::prefix("");
         self.run(Operation::Delete(keys))
+    }
+
+    /// Removes every key of the store. For more keys than fit into a transaction, use
+    /// [`Kv::delete_all`].
+    pub fn delete_all(self) -> Self {
+        self.run(Operation::Delete(KeyRange::prefix("")))
     }
 
     /// Reads `key`, with the changes of the operations before it.
@@ -105,6 +114,9 @@ impl Transaction<'_> {
     /// If the future is dropped, the whole transaction runs [before later changes, or
     /// never](Kv#cancel-safety).
     pub async fn commit(self) -> Result<Committed, Status> {
+        if self.has_empty_prefix {
+            return Err(empty_prefix());
+        }
         match self.kv.propose(&KvCommand::Transaction(self.steps)).await? {
             KvReply {
                 revision,
@@ -119,10 +131,16 @@ impl Transaction<'_> {
         self
     }
 
-    fn run(mut self, operation: Operation) -> Self {
+    pub(super) fn run(mut self, operation: Operation) -> Self {
         let operations =
             if self.is_otherwise { &mut self.steps.otherwise } else { &mut self.steps.then };
         operations.push(operation);
         self
     }
+}
+
+pub(super) fn empty_prefix() -> Status {
+    let message = "the prefix is empty, so nothing was removed: name a prefix, or call \
+        `delete_all` to remove every key";
+    Status::new(Code::InvalidArgument, message).nested()
 }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join3;
+use futures_util::future::join4;
 use octopii_macros::compile_once;
 use octopii_raft::internal::{BrokenLink, MAX_LAG, MemberHealth, STILL_WORKING, Survey};
 use octopii_rpc::{Bincode, Code, Codec, Status};
@@ -24,7 +24,7 @@ use self::causes::OutageCauses;
 use self::consistency::Consistency;
 use self::rise::Rise;
 use crate::certificates::renewal::describe_expiry;
-use crate::service::health::{FAULTS, HEALTH, MEMBER_FAULTS, Report, earliest};
+use crate::service::health::{FAULTS, HEALTH, HISTORY_FAULTS, MEMBER_FAULTS, Report, earliest};
 use crate::service::{Member, NodeStatus, STATUS, SURVEY};
 use crate::{Client, OctopiiNode, Peer};
 
@@ -143,6 +143,7 @@ impl Verdict {
         let consistency = Consistency::new(reports, is_member);
         standing.add_diverged(&consistency.diverged);
         standing.disputed = consistency.disputed();
+        standing.behind.extend(&consistency.copies);
         let mut causes = OutageCauses::new(reports, &revoked, &standing);
         // A node without consensus also refuses the calls of members. But it answers a status
         // request, so it is not starting.
@@ -261,7 +262,7 @@ fn unexplained(
     standing.diverged.clear();
     standing.disputed.clear();
     standing.cuts.retain(|cut| !causes.dial_errors.contains_key(&cut.to));
-    standing.behind.retain(|id| !causes.hung_disks.contains_key(id));
+    standing.behind.retain(|id| !causes.hung_disks.contains_key(id) && !consistency.has_cause(*id));
     standing
 }
 
@@ -371,14 +372,16 @@ impl Peer {
     #[doc(hidden)]
     #[compile_once]
     pub async fn member_report(&self, limit: Duration) -> Result<Report, Status> {
-        let (report, faults, member_faults) = join3(
+        let (report, faults, member_faults, history) = join4(
             self.call(HEALTH, &(), limit),
             self.call(FAULTS, &(), limit),
             self.call(MEMBER_FAULTS, &(), limit),
+            self.call(HISTORY_FAULTS, &(), limit),
         )
         .await;
         let member_faults = or_none_known(member_faults);
-        Ok(Report { faults: or_none_known(faults), member_faults, ..report? })
+        let history = or_none_known(history);
+        Ok(Report { faults: or_none_known(faults), member_faults, history, ..report? })
     }
 }
 
@@ -388,14 +391,16 @@ impl Client {
     #[doc(hidden)]
     #[compile_once]
     pub async fn report_of(&self, node: &Address) -> Result<Report, Status> {
-        let (report, faults, member_faults) = join3(
+        let (report, faults, member_faults, history) = join4(
             self.ask_for(node, HEALTH),
             self.ask_for(node, FAULTS),
             self.ask_for(node, MEMBER_FAULTS),
+            self.ask_for(node, HISTORY_FAULTS),
         )
         .await;
         let member_faults = or_none_known(member_faults);
-        Ok(Report { faults: or_none_known(faults), member_faults, ..report? })
+        let history = or_none_known(history);
+        Ok(Report { faults: or_none_known(faults), member_faults, history, ..report? })
     }
 
     /// Lets one node survey the members. A node of an earlier release answers with

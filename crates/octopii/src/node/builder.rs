@@ -27,6 +27,7 @@ pub struct NodeBuilder {
     pub(super) network: NetworkInterfaces,
     pub(super) is_temporary: bool,
     pub(super) takes_any_order: bool,
+    pub(super) forms_again: bool,
 }
 
 pub(super) type InstallPolicy = Box<dyn FnOnce(&Transfer) + Send>;
@@ -60,6 +61,7 @@ impl NodeBuilder {
             shared,
             is_temporary: false,
             takes_any_order: false,
+            forms_again: false,
             vfs: RealVfs::shared(),
             network: NetworkInterfaces::default(),
         }
@@ -78,6 +80,15 @@ impl NodeBuilder {
     #[must_use]
     pub fn temporary_data_dir(mut self) -> Self {
         self.is_temporary = true;
+        self
+    }
+
+    /// Lets the node form a new, empty cluster, although its identity has been a member before.
+    /// Without this, the start or [`OctopiiNode::joined`](crate::OctopiiNode::joined) fails with
+    /// [`FormedBefore`](crate::raft::BootstrapError::FormedBefore).
+    #[must_use]
+    pub fn form_again(mut self) -> Self {
+        self.forms_again = true;
         self
     }
 

@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use octopii_transfer::{InboxPolicy, Offer, ReceivedChunk};
-use octopii_transport::NodeId;
+use octopii_transport::{ConnectError, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -16,17 +15,23 @@ pub const INBOX: &str = octopii_transfer::INBOX;
 #[derive(Debug)]
 pub(crate) struct Inbox {
     received: Mutex<VecDeque<ReceivedChunk>>,
-    /// Number of chunks that the limit has removed since the application last asked for one.
-    displaced: AtomicU64,
+    /// For each sender, the chunks that the limit has removed and the application has not heard of.
+    displaced: Mutex<BTreeMap<NodeId, DisplacedChunks>>,
     arrived: Notify,
     limit: usize,
+}
+
+#[derive(Debug)]
+struct DisplacedChunks {
+    first: Offer,
+    count: u64,
 }
 
 impl Inbox {
     pub(crate) fn new(limit: usize) -> Self {
         Self {
             received: Mutex::default(),
-            displaced: AtomicU64::new(0),
+            displaced: Mutex::default(),
             arrived: Notify::new(),
             limit,
         }
@@ -44,15 +49,19 @@ impl Inbox {
         // chunks gives way, so that it cannot displace those of another one.
         if received.len() > self.limit {
             let oldest = oldest_of_busiest_sender(&received);
-            received.remove(oldest);
-            self.displaced.fetch_add(1, Ordering::Relaxed);
+            let first = received.remove(oldest).expect("the position is in the queue").offer;
+            let mut displaced = self.displaced.lock();
+            displaced
+                .entry(first.peer.node_id)
+                .or_insert(DisplacedChunks { first, count: 0 })
+                .count += 1;
         }
         drop(received);
         self.arrived.notify_waiters();
     }
 
     /// Waits for the oldest chunk of `node`. Cancel-safe.
-    pub(crate) async fn take_from(&self, node: NodeId) -> ReceivedChunk {
+    pub(crate) async fn take_from(&self, node: NodeId) -> Result<ReceivedChunk, ConnectError> {
         loop {
             let arrived = self.arrived.notified();
             if let Some(chunk) = self.try_take(|offer| offer.peer.node_id == node) {
@@ -62,21 +71,19 @@ impl Inbox {
         }
     }
 
-    /// Returns the oldest chunk with a wanted offer, if one waits.
-    pub(crate) fn try_take(&self, is_wanted: impl Fn(&Offer) -> bool) -> Option<ReceivedChunk> {
-        let displaced = self.displaced.swap(0, Ordering::Relaxed);
-        // Not logged on arrival, because an application that never asks for chunks misses nothing.
-        if displaced > 0 {
-            tracing::warn!(
-                "`recv_chunk_verified` skips {displaced} received transfers, because more than {} \
-                 were waiting. Their files are still in the inbox: call `recv_chunk_verified` more \
-                 often, or raise chunk_queue",
-                self.limit
-            );
-        }
+    /// Returns the oldest chunk with a wanted offer, if one waits. Fails once after the limit has
+    /// removed such chunks.
+    pub(crate) fn try_take(
+        &self,
+        is_wanted: impl Fn(&Offer) -> bool,
+    ) -> Option<Result<ReceivedChunk, ConnectError>> {
         let mut received = self.received.lock();
+        let missed = self.displaced.lock().extract_if(.., |_, it| is_wanted(&it.first)).next();
+        if let Some((_, DisplacedChunks { count, .. })) = missed {
+            return Some(Err(ConnectError::ChunksSkipped(count)));
+        }
         let at = received.iter().position(|chunk| is_wanted(&chunk.offer))?;
-        received.remove(at)
+        received.remove(at).map(Ok)
     }
 }
 

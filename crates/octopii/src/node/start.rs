@@ -6,13 +6,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use octopii_raft::internal::has_staged_backup;
 use octopii_raft::internal::watch::{Feed, WatchPublisher};
 use octopii_raft::{AnyStateMachine, BootstrapError, Consensus, ConsensusOptions, adopt_backup};
 use octopii_rpc::{Client as RpcClient, Messenger, Router, Server, StreamKind};
 use octopii_transfer::{Transfer, TreeInbox};
 use octopii_transport::{
-    Address, Admission, BindError, ClusterAuthority, Endpoint, EndpointOptions, Executor, NodeId,
-    PeerRole, Right, Tunnels,
+    Address, Admission, BindError, ClusterAuthority, Endpoint, EndpointOptions, Executor, Identity,
+    NodeId, PeerRole, Right, Tunnels,
 };
 use octopii_vfs::Vfs;
 use octopii_wal::{Committer, Options as WalOptions, WriteAheadLog};
@@ -32,12 +33,14 @@ use crate::certificates::rotation::{IdentityLocation, IdentityRotator};
 use crate::certificates::{http_tokens, revocation};
 use crate::config::EndpointSettings;
 use crate::data_dir::DataDir;
+use crate::data_dir::membership_record::MembershipRecord;
 use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
 use crate::fetch::receiver::FetchReceiver;
 use crate::fetch::sharing::serve;
 use crate::fetch::sharing::shares::Shares;
 use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::release::replicator::ReleaseReplicator;
+use crate::restored;
 use crate::service::builtins::BuiltinRouter;
 use crate::{Config, IdentitySource, OctopiiRuntime, Settings, method_classes, service};
 
@@ -82,12 +85,14 @@ async fn start(
         vfs,
         network,
         takes_any_order,
+        forms_again,
         ..
     } = builder;
     warn_of_reserved_names(&router);
     router.classify(method_classes::class_of);
     let mut router = BuiltinRouter::new(router);
     let endpoint = bind(executor, &disk, &settings.endpoint, network.tunnels).await?;
+    adopt_restored(&endpoint, &vfs, &disk, &settings).await?;
     let (transfer, inbox) = start_transfers(&endpoint, &vfs, &disk, builder.is_temporary);
     transfer.set_max_unfinished_memory(settings.transfer.max_unfinished_memory);
     policies.into_iter().for_each(|install| install(&transfer));
@@ -98,6 +103,7 @@ async fn start(
     let advertised = settings.advertise.as_ref();
     let consensus =
         start_consensus(&endpoint, &transfer, &vfs, &disk, state_machine, advertised).await?;
+    router.admit_members(consensus.as_ref());
     let DiskState { config, mut data_dir, wal, issuer, .. } = disk;
     let listens = endpoint.local_addr();
     // An address at which no member reaches this node must not be used again at the next start.
@@ -145,8 +151,15 @@ async fn start(
     let members = initial_members(&config, &settings, consensus.as_ref());
     let must_wait = members.len() == 1 && !uses_local_authority(&config);
     let advertiser = advertiser(&config, &settings, consensus.as_ref(), &endpoint, &rpc);
+    let record = membership_record(&vfs, &config, &data_dir.identity);
+    if !forms_again
+        && let Some((consensus, record)) = consensus.as_ref().zip(record.clone())
+        && executor.blocking(move || record.exists()).await
+    {
+        consensus.forbid_formation();
+    }
     let (begin, joining, joined) =
-        spawn_join(executor, consensus.clone(), members, members_given, advertiser);
+        spawn_join(executor, consensus.clone(), members, members_given, advertiser, record);
     // The node of a single command has neither a file to read again nor a log that is watched.
     let is_lasting = consensus.is_some() || !matches!(config.identity, IdentitySource::Identity(_));
     let following_renewals = is_lasting.then(|| rotation.follow_renewals());
@@ -227,8 +240,9 @@ async fn prepare(
     }
     let vfs = Arc::clone(&builder.vfs);
     let simulated = executor.is_simulated();
-    let mut disk =
-        executor.blocking(move || open_disk(&vfs, config, &settings, options, simulated)).await?;
+    let forms_again = builder.forms_again;
+    let opening = move || open_disk(&vfs, config, &settings, options, simulated, forms_again);
+    let mut disk = executor.blocking(opening).await?;
     if let Some(revocations) = builder.network.revocations.take() {
         disk.endpoint.revocations = revocations.stored;
         disk.endpoint.revocation_store = revocations.store;
@@ -338,12 +352,22 @@ fn spawn_join(
     members: BTreeMap<NodeId, Address>,
     given: bool,
     advertiser: Option<AddressAdvertiser>,
+    record: Option<MembershipRecord>,
 ) -> (oneshot::Sender<()>, AbortHandle, JoinOutcomeReceiver) {
     let (outcome, joined) = watch::channel(None);
     let (begin, begun) = oneshot::channel();
+    let own = executor.clone();
     let joining = executor.spawn(async move {
         if begun.await.is_ok() {
-            let result = join(consensus, members, given).await;
+            let result = join(consensus.clone(), members, given).await;
+            let is_member = consensus.is_some_and(|it| it.has_member(it.node_id()));
+            if is_member
+                && let Some(record) = record
+                && let Err(error) = own.blocking(move || record.write()).await
+            {
+                // A service often has no state directory that it can write to.
+                tracing::debug!("cannot record that this node is a member: {error}");
+            }
             let report = || drop(outcome.send_replace(Some(result.clone())));
             if let Some(advertiser) = advertiser
                 && result.is_ok()
@@ -393,6 +417,34 @@ fn initial_members(
     if waits { BTreeMap::new() } else { config.members.clone() }
 }
 
+/// Returns `None` for the identities of experiments and tests, which may form any number of
+/// clusters.
+fn membership_record(
+    vfs: &Arc<dyn Vfs>,
+    config: &Config,
+    identity: &Identity,
+) -> Option<MembershipRecord> {
+    if uses_local_authority(config) || matches!(config.identity, IdentitySource::Identity(_)) {
+        return None;
+    }
+    MembershipRecord::of(vfs, identity)
+}
+
+/// Puts the revocations of a restored backup in force, and its releases in their place.
+async fn adopt_restored(
+    endpoint: &Endpoint,
+    vfs: &Arc<dyn Vfs>,
+    disk: &DiskState,
+    settings: &Settings,
+) -> Result<(), StartError> {
+    if !disk.config.consensus {
+        return Ok(());
+    }
+    let authority = disk.issuer.as_deref().map(CertificateIssuer::authority);
+    let releases = settings.releases.dir.clone();
+    Ok(restored::adopt(endpoint, vfs, &disk.data_dir.path, authority, releases).await?)
+}
+
 /// Returns `None` unless the node is a member with an address to advertise.
 fn advertiser(
     config: &Config,
@@ -435,6 +487,7 @@ fn open_disk(
     settings: &Settings,
     endpoint: EndpointOptions,
     simulated: bool,
+    forms_again: bool,
 ) -> Result<DiskState, StartError> {
     let data_dir = DataDir::open(vfs, &mut config)?;
     // These checks come before the first write, so that a corrected start finds the directory
@@ -446,8 +499,18 @@ fn open_disk(
         return Err(StartError::RoleNotPermitted { id: data_dir.node_id(), role: data_dir.role() });
     }
     let has_token = matches!(config.identity, IdentitySource::Token(_));
-    if settings.no_form && config.consensus && !has_token && !data_dir.has_log() {
+    let is_new = config.consensus && !has_token && !data_dir.has_log();
+    if settings.no_form && is_new {
         return Err(StartError::NoMemberData(config.data_dir));
+    }
+    // With other initial members, only their answers tell whether the node would form a cluster.
+    let forms_alone = is_new
+        && config.members.len() == 1
+        && !has_staged_backup(&**vfs, &config.data_dir.join("state"));
+    let record = membership_record(vfs, &config, data_dir.identity());
+    if forms_alone && !forms_again && record.is_some_and(|record| record.exists()) {
+        let node = data_dir.node_id();
+        return Err(StartError::Formation(BootstrapError::FormedBefore { node }));
     }
     if let (Some(addr), Some(listed)) =
         (&settings.advertise, config.members.get_mut(&data_dir.node_id()))
@@ -462,14 +525,16 @@ fn open_disk(
         None => None,
     };
     let reset_secret = data_dir.reset_secret(&**vfs)?;
-    let revocation_file = data_dir.file(vfs, "revocations");
-    let revocations = revocation_file.read(revocation::MAX_FILE)?.unwrap_or_default();
+    let revocation_files = revocation::RevocationFiles(
+        ["revocations", "rotations"].map(|name| data_dir.file(vfs, name)),
+    );
+    let revocations = revocation_files.read()?;
     let endpoint = EndpointOptions {
         bind: SocketAddr::new(config.bind.ip(), data_dir.port_for(config.bind)),
         limits: config.limits.clone(),
         reset_secret: Some(reset_secret),
         revocations,
-        revocation_store: Some(Arc::new(revocation_file)),
+        revocation_store: Some(Arc::new(revocation_files)),
         admission: issuer.clone().map(|issuer| issuer as Arc<dyn Admission>).or(endpoint.admission),
         ..endpoint
     };

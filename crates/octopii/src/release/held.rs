@@ -11,31 +11,38 @@ use futures_util::stream::{BoxStream, try_unfold};
 use octopii_macros::compile_once;
 use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Status};
-use octopii_transfer::internal::is_own_name;
 use octopii_transfer::{Digest, display_path};
 use octopii_transport::Executor;
 use octopii_transport::internal::WorkClass;
-use octopii_vfs::{DirHandle, EntryKind, FileHandle, OpenMode};
+use octopii_vfs::{DirHandle, FileHandle, OpenMode};
 
 use super::handle::find;
 use crate::Guest;
-use crate::fetch::sharing::download::Download;
+use crate::fetch::sharing::download::{ContentCheck, Download};
 use crate::release::local::manifest::{self, ManifestEntry, ManifestEntryKind};
 use crate::release::local::repository::{FILES, MANIFEST, installed};
+use crate::release::replicator::ReleaseReplicator;
 use crate::service::slots::RequestSlot;
 
 /// Maximum number of entries in one page of a list.
 const PAGE: usize = 64;
 
 /// An open, committed version. It counts as a fetch of its reader.
-#[derive(Debug)]
 pub struct HeldVersion {
+    name: String,
+    replicator: Arc<ReleaseReplicator>,
     version: u64,
     content: Content,
     manifest: FileHandle,
     files: DirHandle,
     executor: Executor,
     slot: RequestSlot,
+}
+
+impl std::fmt::Debug for HeldVersion {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HeldVersion").field("version", &self.version).finish_non_exhaustive()
+    }
 }
 
 /// An entry of a version, with its path.
@@ -49,8 +56,8 @@ pub enum Listed {
 
 impl Guest {
     /// Opens a version, by default the current one, after a linearizable read of its record.
-    /// `Unavailable` means that another member can have it. The caller checks the right to read it.
-    /// Cancel-safe.
+    /// `Unavailable` means that another member can have it, and `DataLoss` that none has. The
+    /// caller checks the right to read it. Cancel-safe.
     #[doc(hidden)]
     #[compile_once]
     pub async fn open_version(
@@ -70,6 +77,13 @@ impl Guest {
         let (_, mut record) = replicator.read(name).await?;
         name.clone_into(&mut record.name);
         let (version, known) = find(&record, version)?;
+        if known.holders.is_empty() {
+            let message = format!(
+                "no member has an intact copy of version {version} of {name}: publish it again. \
+                 After a restore, wait until `octopii release list` shows its copy"
+            );
+            return Err(Status::new(Code::DataLoss, message));
+        }
         if known.holders.iter().all(|(holder, _)| *holder != own) {
             let message = format!(
                 "node {own} does not hold version {version} of {name}: try again, or use one of \
@@ -87,7 +101,16 @@ impl Guest {
             Ok((manifest, vfs.open_dir(&place.join(FILES))?))
         };
         let (manifest, files) = executor.blocking(open).await.map_err(unreadable)?;
-        Ok(HeldVersion { version, content: known.content, manifest, files, executor, slot })
+        Ok(HeldVersion {
+            name: name.to_owned(),
+            replicator: Arc::clone(replicator),
+            version,
+            content: known.content,
+            manifest,
+            files,
+            executor,
+            slot,
+        })
     }
 }
 
@@ -126,41 +149,39 @@ impl HeldVersion {
         Ok(pages.boxed())
     }
 
-    /// Opens a regular file. Follows no links, not even on the way.
+    /// Opens a regular file. Follows no links, not even on the way. The download fails before its
+    /// end if the file is damaged.
     #[compile_once]
     pub async fn file(self, path: Vec<u8>) -> Result<Download, Status> {
-        let Self { version, manifest, files, executor, slot: _slot, .. } = self;
+        let Self { name, version, content, manifest, files, replicator, executor, slot } = self;
         let open = move |executor| {
-            let is_plain = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !is_own_name(name);
             let at = Path::new(OsStr::from_bytes(&path));
-            let is_valid = path.split(|it| *it == b'/').all(is_plain);
             let shown = display_path(at).to_string();
-            if is_valid && files.attributes(at).is_ok_and(|found| found.kind == EntryKind::File) {
-                let file = files.open(at, OpenMode::Read).map_err(unreadable)?;
-                let version = file.version().map_err(unreadable)?;
-                return Ok(Download { file, version, path: shown, executor, _slot });
+            let list = replicator.file_lists.get(content, &manifest).map_err(unreadable)?;
+            let Some(entry) = list.get(&path) else {
+                let message = format!(
+                    "version {version} of the release has no {shown}: see the version's file list \
+                     for the available paths"
+                );
+                return Err(Status::new(Code::NotFound, message));
+            };
+            let Some(expected) = entry.clone() else {
+                let message = format!(
+                    "{shown} is a directory or a symlink, so it cannot be downloaded: choose a \
+                     regular file from the file list of this release version"
+                );
+                return Err(Status::new(Code::FailedPrecondition, message));
+            };
+
+            let why = format!("{shown} is damaged; use another node");
+            let on_damage = Box::new(move || replicator.suspect(&name, version, content, &why));
+            let file = files.open(at, OpenMode::Read).map_err(unreadable)?;
+            let version = file.version().map_err(unreadable)?;
+            if version.len != expected.size {
+                return Err(on_damage());
             }
-            // Only the manifest can tell a wrong path from a damaged copy.
-            let is_named = |entry: &ManifestEntry| entry.path().as_os_str() == at.as_os_str();
-            let found =
-                manifest::entries(&manifest).find(|entry| entry.as_ref().map_or(true, is_named));
-            Err(match found.transpose().map_err(unreadable)?.map(|entry| entry.kind) {
-                Some(ManifestEntryKind::File { .. }) => unreadable(io::ErrorKind::NotFound.into()),
-                Some(_) => Status::new(
-                    Code::FailedPrecondition,
-                    format!(
-                        "{shown} is a directory or a symlink, so it cannot be downloaded: choose a \
-                         regular file from the file list of this release version"
-                    ),
-                ),
-                None => Status::new(
-                    Code::NotFound,
-                    format!(
-                        "version {version} of the release has no {shown}: see the version's file \
-                         list for the available paths"
-                    ),
-                ),
-            })
+            let check = Some(ContentCheck { expected, on_damage });
+            Ok(Download { file, version, path: shown, executor, check, _slot: slot })
         };
         let own = executor.clone();
         executor.blocking(move || open(own)).await

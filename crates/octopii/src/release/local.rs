@@ -10,7 +10,9 @@
 //! file takes its whole size again.
 
 mod access;
+pub(crate) mod archive;
 pub(crate) mod error;
+pub(crate) mod file_list;
 mod links;
 pub(crate) mod manifest;
 mod modes;

@@ -124,3 +124,14 @@ impl From<FullView> for View {
         view
     }
 }
+
+/// Streams a version for a backup: [`ArchiveRequest`] → batches of its parts, each in bincode.
+pub(crate) const ARCHIVE: &str = "octopii.release.archive";
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ArchiveRequest {
+    pub(crate) name: String,
+    pub(crate) version: u64,
+    /// The version that the backup has before this one.
+    pub(crate) base: Option<u64>,
+}

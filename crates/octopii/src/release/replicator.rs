@@ -1,6 +1,7 @@
 //! The part of a member in releases. It holds every version that has a record, and removes the
 //! others.
 
+mod archive;
 mod service;
 mod space;
 mod spread;
@@ -31,6 +32,7 @@ use self::spread::WaitingDownloaders;
 use crate::config::ReleaseSettings;
 use crate::release::exchange::call::is_transient;
 use crate::release::exchange::transfers::ReleaseTransfers;
+use crate::release::local::file_list::FileLists;
 use crate::release::local::manifest::VerifyDepth;
 use crate::release::local::repository::{VersionRepository, installed};
 use crate::release::requests::WantedVersion;
@@ -73,6 +75,9 @@ pub(crate) struct ReleaseReplicator {
     repositories: RwLock<()>,
     is_closed: watch::Sender<bool>,
     uploads: uploads::RunningUploads,
+    /// Held during a check that a reader has caused.
+    inspection: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) file_lists: FileLists,
 }
 
 /// The versions that a repository had before the current log. After a restore, they can be newer
@@ -111,6 +116,8 @@ impl ReleaseReplicator {
             repositories: RwLock::default(),
             is_closed: watch::Sender::default(),
             uploads: uploads::RunningUploads::default(),
+            inspection: Arc::default(),
+            file_lists: FileLists::default(),
         });
         replicator.register(router);
         let task = endpoint.executor().spawn(Arc::clone(&replicator).run());

@@ -187,8 +187,8 @@ impl Releases {
     /// runs can finish before the next hook starts.
     ///
     /// During a rollout, the call cancels the rollout instead, and returns the version that the
-    /// followers served before. All followers roll back at once, and cancel the hooks of the
-    /// rollout. The first call after an [automatic rollback](SwitchOptions::undo_on_failure)
+    /// followers served before. All followers roll back at once, each after its running hook.
+    /// The first call after an [automatic rollback](SwitchOptions::undo_on_failure)
     /// changes nothing, and returns the current version.
     pub async fn undo(&self, name: &str) -> Result<u64, Status> {
         Ok(self.roll_back(name, SwitchOptions::default()).await?.version)
@@ -216,7 +216,12 @@ impl Releases {
             && snapshot.ledger.open_rollout().is_some();
         if can_cancel(&snapshot) && !rolls_out_head {
             match self.cancel(snapshot, options.batch).await? {
-                CancelOutcome::At(rolled_back) => return Ok(rolled_back),
+                CancelOutcome::At(rolled_back) => {
+                    if options.interrupts {
+                        self.interrupt(name).await?;
+                    }
+                    return Ok(rolled_back);
+                }
                 CancelOutcome::TooLate(now) => snapshot = *now,
             }
         }
@@ -240,6 +245,15 @@ impl Releases {
         )
         .await?;
         Ok(RolledBack { version, was_automatic: false })
+    }
+
+    /// Stops the commands that followers run for other versions than the current one.
+    async fn interrupt(&self, name: &str) -> Result<(), Status> {
+        match self.client.change_release(name, Change::Interrupt).await {
+            // A member of 0.1.6 cannot read the change. Each of its rollbacks stops the commands.
+            Ok(_) | Err(Status { code: Code::InvalidArgument, .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Ends the rollout of `snapshot`, or its rollback. Either can end by itself in the meantime.

@@ -328,6 +328,10 @@ impl<T: Replicated> TypedMachine for ReplicatedMachine<T> {
         Ok(())
     }
 
+    fn version_numbers(&self) -> Vec<u32> {
+        self.versions.iter().map(|version| version.schema().version).collect()
+    }
+
     fn keep_initial(&self, recorded: &dyn Fn(u32) -> Option<Bytes>) -> Vec<(u32, Vec<u8>)> {
         let mut state = self.write();
         let mut initial = self.initial.lock();

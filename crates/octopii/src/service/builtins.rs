@@ -4,26 +4,39 @@
 //! (`octopii-raft/src/kv/rights.rs`). Add a row for each new method, route or kind of stream to
 //! `octopii-http/tests/it/rights/table.rs`.
 
+use octopii_raft::Consensus;
 use octopii_rpc::{Context, Router, Status};
 use octopii_transport::Right;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::require_administrator;
+
 /// A router that takes a method only with the right that a limited certificate needs for it. If its
 /// request names keys, the handler must also pass them to a
 /// [`StoreCaller`](octopii_raft::internal::StoreCaller).
-pub(crate) struct BuiltinRouter(Router);
+pub(crate) struct BuiltinRouter {
+    router: Router,
+    /// Its members can administer this node.
+    consensus: Option<Consensus>,
+}
 
 impl BuiltinRouter {
     /// Begins with the methods of the application.
-    pub(crate) fn new(router: Router) -> Self {
-        Self(router)
+    pub(crate) fn new(mut router: Router) -> Self {
+        router.end_layers();
+        Self { router, consensus: None }
+    }
+
+    /// Lets the members of this cluster call the methods for administrators that are added later.
+    pub(crate) fn admit_members(&mut self, consensus: Option<&Consensus>) {
+        self.consensus = consensus.cloned();
     }
 
     /// Returns the router, for the registration of `method`. It refuses limited certificates for
     /// any other built-in method.
     pub(crate) fn require(&mut self, method: &str, right: Right) -> &mut Router {
-        self.0.require(method, right)
+        self.router.require(method, right)
     }
 
     /// Registers a handler that gets its own clone of `state` for each call.
@@ -35,7 +48,7 @@ impl BuiltinRouter {
         handler: impl Fn(S, Context, Req) -> Fut + Send + Sync + 'static,
     ) where
         S: Clone + Send + Sync + 'static,
-        Req: DeserializeOwned + Send + 'static,
+        Req: Serialize + DeserializeOwned + Send + 'static,
         Resp: Serialize + Send + 'static,
         Fut: Future<Output = Result<Resp, Status>> + Send + 'static,
     {
@@ -44,13 +57,34 @@ impl BuiltinRouter {
             .register(method, move |context, request| handler(state.clone(), context, request));
     }
 
+    /// Like [`add`](Self::add), for a method that only operators and members can call.
+    pub(crate) fn add_for_administrators<S, Req, Resp, Fut>(
+        &mut self,
+        method: &str,
+        state: &S,
+        handler: fn(S, Req) -> Fut,
+    ) where
+        S: Clone + Send + Sync + 'static,
+        Req: Serialize + DeserializeOwned + Send + 'static,
+        Resp: Serialize + Send + 'static,
+        Fut: Future<Output = Result<Resp, Status>> + Send + 'static,
+    {
+        let consensus = self.consensus.clone();
+        self.add(method, Right::Unlimited, state, move |state, context, request| {
+            let permitted = require_administrator(&context, consensus.as_ref());
+            async move {
+                permitted?;
+                handler(state, request).await
+            }
+        });
+    }
+
     pub(crate) fn describe_response<Resp: DeserializeOwned>(&mut self, method: &str) -> &mut Self {
-        self.0.describe_response::<Resp>(method);
+        self.router.describe_response::<Resp>(method);
         self
     }
 
-    pub(crate) fn finish(mut self) -> Router {
-        self.0.with_reflection();
-        self.0
+    pub(crate) fn finish(self) -> Router {
+        self.router
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use octopii_raft::Consensus;
-use octopii_raft::internal::{MemberFaults, WriteObstacles};
+use octopii_raft::internal::{HistoryFaults, MemberFaults, WriteObstacles};
 use octopii_transport::internal::{Expiry, Traffic, WorkClass, expiry_of};
 use octopii_transport::{Endpoint, NodeId, PeerRole, Revocation, RevocationSubject, Right};
 use octopii_vfs::Vfs;
@@ -17,6 +17,7 @@ use super::builtins::BuiltinRouter;
 pub(crate) const HEALTH: &str = "octopii.health";
 pub(crate) const FAULTS: &str = "octopii.faults";
 pub(crate) const MEMBER_FAULTS: &str = "octopii.member_faults";
+pub(crate) const HISTORY_FAULTS: &str = "octopii.history_faults";
 
 /// Time for which a report waits for the disk.
 pub(crate) const DISK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -51,6 +52,9 @@ pub struct Report {
     /// Sent by the method [`MEMBER_FAULTS`], which nodes before 0.1.5 lack.
     #[serde(skip)]
     pub(crate) member_faults: MemberFaults,
+    /// Sent by the method [`HISTORY_FAULTS`], which nodes before 0.2.0 lack.
+    #[serde(skip)]
+    pub(crate) history: HistoryFaults,
 }
 
 /// The second part of a [`Report`]. Further fields need a new method here too.
@@ -137,6 +141,7 @@ impl Report {
             expiring_certificates,
             faults: Faults::new(endpoint, consensus),
             member_faults: consensus.map(Consensus::member_faults).unwrap_or_default(),
+            history: consensus.map(Consensus::history_faults).unwrap_or_default(),
         }
     }
 
@@ -219,4 +224,14 @@ pub(crate) fn register(
         Ok(consensus.as_ref().map(Consensus::member_faults).unwrap_or_default())
     });
     router.describe_response::<MemberFaults>(MEMBER_FAULTS);
+
+    router.add(
+        HISTORY_FAULTS,
+        Right::Connect,
+        &consensus.cloned(),
+        async |consensus, _, (): ()| {
+            Ok(consensus.as_ref().map(Consensus::history_faults).unwrap_or_default())
+        },
+    );
+    router.describe_response::<HistoryFaults>(HISTORY_FAULTS);
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
+use octopii_raft::internal::StoreCaller;
 use octopii_raft::internal::watch::{Request, WatchPublisher};
-use octopii_raft::internal::{DIVERGED, StoreCaller};
 use octopii_raft::{ConsensusError, KeyRange};
 use octopii_rpc::{Code, Context, Requests, Status};
 use octopii_transport::{Monitor, Right};
@@ -26,8 +26,9 @@ pub(crate) const WATCH: &str = "octopii.watch_keys";
 /// Pushes the changes for all watches of a client.
 pub(crate) const FEED: &str = "octopii.watch_feed";
 pub(crate) const BACKUP: &str = "octopii.backup";
-/// The backup of a diverged node, which refuses [`BACKUP`] so that the client asks another node.
-pub(crate) const BACKUP_DIVERGED: &str = "octopii.backup_diverged";
+/// The backup of a node that has diverged or is in a dispute. Such a node refuses [`BACKUP`], so
+/// that the client asks another node.
+pub(crate) const BACKUP_DOUBTFUL: &str = "octopii.backup_diverged";
 
 /// Time for which a request waits for a change. After 500 ms, a client would also ask the next
 /// node.
@@ -72,26 +73,23 @@ pub(super) fn register(
         });
     // The lists of clients must not keep an operator from a backup.
     let shared = Arc::new((consensus.clone(), RequestSlots::new(monitor)));
-    for method in [BACKUP, BACKUP_DIVERGED] {
+    for method in [BACKUP, BACKUP_DOUBTFUL] {
         let shared = Arc::clone(&shared);
         let backup = move |context: Context, (): ()| {
             let shared = Arc::clone(&shared);
             async move {
-                require_administrator(&context)?;
                 let (consensus, slots) = &*shared;
-                if method == BACKUP && consensus.is_diverged() {
-                    return Err(Status::new(Code::Unavailable, DIVERGED));
+                require_administrator(&context, Some(consensus))?;
+                if method == BACKUP_DOUBTFUL && consensus.check_trusted().is_ok() {
+                    let message = "the state of this node is not in doubt";
+                    return Err(Status::new(Code::FailedPrecondition, message));
                 }
-                if method == BACKUP_DIVERGED && !consensus.is_diverged() {
-                    return Err(Status::new(
-                        Code::FailedPrecondition,
-                        "this node has not diverged",
-                    ));
-                }
-                respond(
-                    slots.acquire(context.peer.node_id).await?,
-                    convert(consensus.backup().await),
-                )
+                let slot = slots.acquire(context.peer.node_id).await?;
+                let read = match method {
+                    BACKUP => consensus.backup().await,
+                    _ => consensus.force_backup().await,
+                };
+                respond(slot, convert(read))
             }
         };
         router.require(method, Right::Unlimited).register_server_stream(method, backup);

@@ -223,6 +223,9 @@ impl Peer {
     ///
     /// Returns a waiting chunk even if the peer has left. Without one, connects, waits and fails
     /// like [`recv`](Self::recv): once connected, it keeps waiting even if the peer never returns.
+    ///
+    /// Fails once with [`ConnectError::ChunksSkipped`] after the
+    /// [queue](crate::Config::chunk_queue) has overflowed. The next call continues behind the gap.
     pub async fn recv_chunk_verified(&self) -> Result<ReceivedChunk, ConnectError> {
         let parts = &self.node.parts;
         let last_id = *self.last_id.lock();
@@ -230,16 +233,16 @@ impl Peer {
             last_id.map_or(offer.remote_addr == self.addr(), |id| id == offer.peer.node_id)
         };
         if let Some(chunk) = parts.inbox.try_take(is_own) {
-            return Ok(chunk);
+            return chunk;
         }
         match self.node_id().await {
             Ok(id) => tokio::select! {
                 biased;
-                chunk = parts.inbox.take_from(id) => Ok(chunk),
+                chunk = parts.inbox.take_from(id) => chunk,
                 () = parts.endpoint.closed() => Err(ConnectError::EndpointClosed),
             },
             // The peer can have come and left during the dial.
-            Err(error) => parts.inbox.try_take(is_own).ok_or(error),
+            Err(error) => parts.inbox.try_take(is_own).unwrap_or(Err(error)),
         }
     }
 }

@@ -50,7 +50,9 @@ fn revocations_survive_a_change_of_authorities() {
             gone.push(RevocationSubject::Node(late));
         }
         runtime.block_on(node.rotate_identity(None)).unwrap();
-        assert_eq!(revoked(&node), gone);
+        let rotation =
+            [RevocationSubject::EarlierCertificates(1, octopii::identity::PeerRole::Member)];
+        assert_eq!(revoked(&node), [&gone[..], &rotation].concat());
         assert_eq!(node.identity().authority_hash(), authority.hash());
         runtime.block_on(node.shutdown());
     }

@@ -156,13 +156,13 @@ async fn learner_with_the_same_fault_gets_no_vote() {
     config.members.clear();
     let learner = try_start(&config, Storage::Disk, Old).await.unwrap();
     cluster.nodes[0].add_learner(4, config.bind).await.unwrap();
-    assert_eq!(ann(&learner).await, "present");
+    eventually("the difference", async || has_event(&learner, EventKind::Diverged)).await;
 
     assert_refused(cluster.nodes[0].promote_learner(4).await, "only good state");
     assert_refused(cluster.nodes[0].replace_member(1, 4).await, "only good state");
     cluster.operator(&[0]).force_removal(3, Some(4)).await.unwrap();
     sleep(Duration::from_secs(2)).await;
-    assert_eq!(ann(&cluster.nodes[0]).await, "absent");
+    assert!(!is_diverged(&cluster.nodes[0]).await);
 }
 
 #[simulated]

@@ -433,21 +433,7 @@ async fn types_stay_as_recorded_while_a_member_has_none() {
     let node = start::<Cents<0>>(&configs[0]).await;
     lead(&other).await;
     assert_rejected(node.deref().propose("junk").await, &["does not fit"]);
-    // The leader does not check it. The member rejects it, now and after a restart.
-    other.propose("junk").await.unwrap();
-    // The two differ now, so only a restart of the leader can move the leadership.
-    let mut other = other;
-    for _ in 0..20 {
-        // With a shorter log, `node` could not win.
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        other.shutdown().await;
-        other = untyped(&configs[1]).await;
-        eventually("an election", async || node.is_leader() || other.is_leader()).await;
-        if node.is_leader() {
-            break;
-        }
-    }
-    assert!(node.is_leader());
+    lead(&node).await;
     assert_eq!(node.propose(100).await, Ok(100));
     node.shutdown().await;
 

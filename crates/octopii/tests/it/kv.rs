@@ -307,9 +307,9 @@ async fn state_machine_in_memory_is_restored_from_an_intact_backup_only() {
     let mut image = std::io::repeat(0).take(64 << 20);
     assert!(matches!(restore(&new[0].data_dir, &mut image), Err(RestoreError::NotABackup(_))));
     assert!(image.limit() > 63 << 20, "the wrong file was copied");
-    let newer = [&bytes[..8], &[99], &bytes[9..]].concat();
+    let newer = [b"OCTOBAK2", &bytes[8..]].concat();
     let error = restore(&new[0].data_dir, &mut &newer[..]).unwrap_err().to_string();
-    assert!(error.contains("format version 99"), "{error}");
+    assert!(error.contains("a newer version"), "{error}");
     assert_eq!(restore(&new[0].data_dir, &mut &bytes[..]).unwrap(), backup.revision());
     for expected in [2, 3] {
         let node = start(&new[0]).await.unwrap();

@@ -190,7 +190,7 @@ async fn earlier_store_removes_a_range_in_steps() {
         .unwrap();
     let kv = &node.kv();
     try_join_all((0..71).map(|n| kv.put(format!("{n:060000}"), ""))).await.unwrap();
-    let done = kv.delete_range("").await.unwrap();
+    let done = kv.delete_all().await.unwrap();
     assert_eq!((done.deleted, done.steps), (71, 4));
     node.shutdown().await;
 }

@@ -5,10 +5,10 @@ use std::process::Command;
 use std::sync::Arc;
 
 use octopii::raft::{DiskStateMachine, MachineError, StateView, StateWriter};
-use octopii::{Bytes, ChunkSource, Config, OctopiiNode, OctopiiRuntime, testing};
+use octopii::{Bytes, OctopiiNode, OctopiiRuntime, testing};
 use octopii_testkit::eventually;
 
-use crate::{fixture, plain_node, soon};
+use crate::{fixture, soon};
 
 /// Environment variable that gives the child process the path of its log.
 const LOG_FILE: &str = "OCTOPII_TEST_LOG";
@@ -87,22 +87,6 @@ fn the_lines_of_a_state_machine_and_its_failure_are_logged() {
     });
     assert!(log.contains("a line of the application"), "{log}");
     assert!(reports_stop(&log), "{log}");
-}
-
-#[test]
-fn a_reader_of_chunks_is_warned_of_those_that_it_has_missed() {
-    let log = log_of("warn", async |runtime| {
-        let home = tempfile::tempdir().unwrap();
-        let receiver =
-            Config { chunk_queue: 1, consensus: false, ..crate::config(home.path(), "a") };
-        let receiver = OctopiiNode::start(receiver, runtime).await.unwrap();
-        let sender = plain_node(home.path(), "b").start(runtime).await.unwrap();
-        for text in ["1", "2", "3"] {
-            sender.transfer(ChunkSource::Memory(text.into()), receiver.local_addr()).await.unwrap();
-        }
-        receiver.peer(sender.local_addr()).recv_chunk_verified().await.unwrap();
-    });
-    assert!(log.contains("skips 2 received transfers") && log.contains("chunk_queue"), "{log}");
 }
 
 #[test]

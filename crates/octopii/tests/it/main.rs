@@ -48,6 +48,7 @@ mod replicated_values;
 mod reserves;
 mod rotation;
 mod runbooks;
+mod safe_defaults;
 mod services;
 mod settings;
 mod shared_connection;

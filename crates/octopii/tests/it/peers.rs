@@ -177,6 +177,8 @@ async fn a_busy_peer_displaces_only_its_own_chunks() {
     {
         sender.peer(receiver.local_addr()).send_chunk_verified(&chunk(text)).await.unwrap();
     }
+    let gap = receiver.peer(busy.local_addr()).recv_chunk_verified().await;
+    assert!(matches!(gap, Err(octopii::network::ConnectError::ChunksSkipped(2))), "{gap:?}");
     for (sender, text) in [(&quiet, "only"), (&busy, "3"), (&busy, "4")] {
         let taken = soon(text, receiver.peer(sender.local_addr()).recv_chunk_verified()).await;
         assert_eq!(content(taken.unwrap()), text);

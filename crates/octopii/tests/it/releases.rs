@@ -18,7 +18,6 @@ use std::time::{Duration, SystemTime};
 
 use octopii::identity::{PeerRole, Rights, local_authority};
 use octopii::internal::direct;
-use octopii::kv::KeyRange;
 use octopii::release::{Follow, Release, Releases};
 use octopii::testing::{self, Configs};
 use octopii::transfer::TransferPlan;
@@ -405,7 +404,7 @@ async fn publishing_and_following_are_rights_of_their_own() {
         assert_eq!(tree(&world.path("copy")), [("a".into(), b"1".to_vec())].into());
 
         // No key leads to a record.
-        world.nodes[0].kv().delete_range(KeyRange::prefix("")).await.unwrap();
+        world.nodes[0].kv().delete_all().await.unwrap();
         assert_eq!(world.releases.list().await.unwrap().len(), 3);
     })
     .await;

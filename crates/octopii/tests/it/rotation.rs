@@ -188,7 +188,8 @@ fn rotation_asks_again_after_a_lost_call() {
 
         let renewed = node.rotate_identity(Some(issuer.endpoint.local_addr().into())).await;
 
-        assert_eq!(renewed.unwrap(), node.identity().hash());
+        // Like an issuing node of 0.1.6, this one cannot revoke the old key.
+        assert!(matches!(renewed, Err(RotateError::OldKeyStays(_))), "{renewed:?}");
         assert_eq!(issuer.asked.load(Ordering::Relaxed), 3);
     });
 }

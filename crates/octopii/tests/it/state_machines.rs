@@ -393,7 +393,7 @@ async fn store_sends_no_requests_to_another_state_machine() {
             Err(put),
             kv.get("key").await.map(drop),
             kv.list("").await.map(drop),
-            kv.delete_range("").await.map(drop),
+            kv.delete_all().await.map(drop),
             kv.renew_lease(1).await,
             kv.try_lock("job", LONG, Duration::ZERO).await.map(drop),
         ];

@@ -1,7 +1,7 @@
 //! `octopii cluster rotate`.
 
 use octopii::raft::Member;
-use octopii::{Address, Client, NodeId, Status};
+use octopii::{Address, Client, Code, NodeId, Status};
 use serde_json::json;
 
 use crate::exit::{Failure, one_line};
@@ -22,7 +22,9 @@ pub(super) async fn rotate(
             &json!({ "addr": node.to_string(), "certificate": hash }),
         ),
         Err(status) => {
-            output.line(format_args!("{node} keeps its key: {}", one_line(&status.message)));
+            let outcome =
+                if status.code == Code::Aborted { "is not done" } else { "keeps its key" };
+            output.line(format_args!("{node} {outcome}: {}", one_line(&status.message)));
             failed = Some(status);
         }
     };

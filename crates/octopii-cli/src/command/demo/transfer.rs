@@ -135,7 +135,7 @@ fn sample(path: &Path) -> Result<PathBuf, Failure> {
     let mut state = u64::from(std::process::id()) | 1;
     let mut block = vec![0u8; 1 << 20];
     for _ in 0..SAMPLE / block.len() {
-        for word in block.chunks_exact_mut(8) {
+        for word in block.as_chunks_mut::<8>().0 {
             // xorshift64 (Marsaglia, 2003).
             state ^= state << 13;
             state ^= state >> 7;

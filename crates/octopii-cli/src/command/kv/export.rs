@@ -11,9 +11,10 @@ use serde_json::json;
 use super::print;
 use crate::exit::Failure;
 use crate::output::log::ADVICE;
-use crate::output::{Output, counted, escape_json};
+use crate::output::{Output, counted, escape_json, make_stdout_private};
 
 pub(super) async fn run(kv: &Kv, output: Output, prefix: &[u8]) -> Result<(), Failure> {
+    make_stdout_private()?;
     match write(kv.list(KeyRange::prefix(prefix)).await?, output.aside(true)).await {
         // A reader that has seen enough, as in `octopii … | head`, is no error.
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(()),

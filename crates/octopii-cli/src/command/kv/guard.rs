@@ -39,6 +39,9 @@ const LINGER: Duration = Duration::from_secs(2);
 /// Time between SIGTERM and SIGKILL for these processes.
 const GRACE: Duration = Duration::from_secs(5);
 
+/// Longest time for which the guard does not notice a suspend, which timers do not count.
+const WAKE_CHECK: Duration = Duration::from_millis(200);
+
 /// Message of the holder.
 #[derive(Serialize, Deserialize)]
 pub(super) enum GuardInstruction {
@@ -64,9 +67,9 @@ pub(super) enum GuardReport {
     Failed(String),
 }
 
-/// Returns a time that all processes of the machine share.
+/// Returns a time that all processes of the machine share. It continues during a suspend.
 pub(super) fn now() -> Duration {
-    clock_gettime(ClockId::Monotonic).try_into().unwrap_or_default()
+    clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
 }
 
 /// Returns the command that starts a guard. It connects to the abstract socket `socket`.
@@ -191,7 +194,12 @@ async fn supervise(
                 }
                 None => return Ok(GuardReport::Lost),
             },
-            () = sleep(until.saturating_sub(now())) => return Ok(GuardReport::Lost),
+            () = sleep(until.saturating_sub(now()).min(WAKE_CHECK)) => {
+                if now() >= until {
+                    return Ok(GuardReport::Lost);
+                }
+                false
+            }
             _ = ended.recv() => false,
             // A service manager signals every process of the service.
             _ = terminate.recv() => true,

@@ -209,6 +209,28 @@ mod acls {
     }
 
     #[test]
+    #[ignore = "needs a disk: just system-tests"]
+    fn acl_counts_after_a_change_on_the_way_of_a_followed_link() {
+        let route = Route::new("send");
+        let scene = &route.scene;
+        for version in ["v1/conf/key", "v2/conf/key"] {
+            put(scene, version, version, 0o644);
+        }
+        set(scene.path("v2/conf/key"), ACCESS, &acl([0, 4, 4, 4]));
+        symlink("v1", scene.path("current")).unwrap();
+        symlink("../current/conf", route.source("conf")).unwrap();
+        // Only a change that is older than the last walk counts as seen.
+        std::thread::sleep(Duration::from_secs(3));
+        succeeded(&route.run(&["-L"]));
+
+        fs::remove_file(scene.path("current")).unwrap();
+        symlink("v2", scene.path("current")).unwrap();
+        succeeded(&route.run(&["-L"]));
+        let copy = route.copy("conf/key");
+        assert_eq!((scene.text(&copy), mode(&copy)), ("v2/conf/key".into(), 0o600));
+    }
+
+    #[test]
     #[ignore = "needs root: just system-tests"]
     fn replaced_file_keeps_owner_acl_and_extended_attributes() {
         for (source, copy, line) in [

@@ -18,7 +18,8 @@ use super::Fixture;
 use super::raw::Raw;
 use crate::support::{User, settings, text};
 
-/// The columns behind those of a member and an operator. All have the role `client`.
+/// The columns behind those of a node that has not joined, and of an operator. All have the role
+/// `client`.
 const CLIENTS: [&str; 12] = [
     "",
     "expires=4000000000",
@@ -46,9 +47,9 @@ const FETCHERS: &str = "++ +++---++ ----";
 const RELAYED: &str = "++ +++---++ ++++";
 const READERS_OF_SITE: &str = "++ +++----- +++-";
 const FOLLOWERS_OF_SITE: &str = "++ ++------ +++-";
-const PUBLISHERS_OF_SITE: &str = "++ -------- -+--";
+const PUBLISHERS_OF_SITE: &str = "-+ -------- -+--";
 const UNLIMITED: &str = "++ +------- ----";
-const ADMINISTRATORS: &str = "++ -------- ----";
+const ADMINISTRATORS: &str = "-+ -------- ----";
 const MEMBERS: &str = "+- -------- ----";
 const OPERATORS: &str = "-+ -------- ----";
 const NOBODY: &str = "-- -------- ----";
@@ -96,7 +97,7 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
         ("octopii.agreed_types", empty(), WRITERS),
         ("octopii.any_order", none(), ALL),
         ("octopii.backup", none(), ADMINISTRATORS),
-        ("octopii.backup_diverged", Failing(Value::Null, "has not diverged"), ADMINISTRATORS),
+        ("octopii.backup_diverged", Failing(Value::Null, "not in doubt"), ADMINISTRATORS),
         ("octopii.check_commit", none(), ALL),
         ("octopii.check_store", empty(), ALL),
         ("octopii.create_http_token", Json(json!(HttpToken::default())), OPERATORS),
@@ -107,6 +108,14 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
         ("octopii.health", none(), ALL),
         ("octopii.faults", none(), ALL),
         ("octopii.member_faults", none(), ALL),
+        ("octopii.history_faults", none(), ALL),
+        ("octopii.retire_certificates", Json(json!(0)), ALL),
+        ("octopii.signed_revocations", none(), ADMINISTRATORS),
+        (
+            "octopii.release.archive",
+            Failing(json!({ "name": "site", "version": 1, "base": null }), "does not hold"),
+            ADMINISTRATORS,
+        ),
         ("octopii.incarnations", none(), ALL),
         ("octopii.issued", none(), ADMINISTRATORS),
         ("octopii.issued_rights", none(), ADMINISTRATORS),
@@ -346,8 +355,8 @@ async fn every_kind_of_stream_beside_every_certificate() {
 /// its locks, and both limits. Then the release `site`, all releases, and the prefix with another
 /// release.
 const ROUTES: [(&str, &str, &str, &str); 43] = [
-    ("/v1/kv/{key}", "PUT /v1/kv/in/a", "", "-- ++-+- --+"),
-    ("/v1/kv/{key}", "PUT /v1/kv/out", "", "-- ++--- ---"),
+    ("/v1/kv/{key}", "PUT /v1/kv/in/a", "1", "-- ++-+- --+"),
+    ("/v1/kv/{key}", "PUT /v1/kv/out", "1", "-- ++--- ---"),
     ("/v1/kv/{key}", "GET /v1/kv/in/a", "", "-- +++++ --+"),
     ("/v1/kv/{key}", "GET /v1/kv/out", "", "-- +++-- ---"),
     ("/v1/kv/{key}", "DELETE /v1/kv/in/a", "", "-- ++-+- --+"),

@@ -4,21 +4,27 @@
 //! memberships of its predecessor. Where that member was the only voter, the node would elect
 //! itself, and overwrite committed entries in its own log.
 
+use std::sync::Arc;
+
 use openraft::async_runtime::watch::WatchReceiver;
 
+use crate::network::copy_guard::CopyGuard;
 use crate::network::local_node::LocalNode;
 
 /// Runs until consensus stops. The core starts with its elections turned off.
-pub(crate) async fn run(local: LocalNode) {
+pub(crate) async fn run(local: LocalNode, copy: Arc<CopyGuard>) {
     let mut changes = local.role_changes();
+    let mut knowledge = copy.changes();
     let mut is_allowed = false;
     loop {
-        if local.may_campaign() != is_allowed {
+        if (local.may_campaign() && copy.may_campaign()) != is_allowed {
             is_allowed = !is_allowed;
             local.raft.runtime_config().elect(is_allowed);
         }
-        if changes.changed().await.is_err() {
-            return;
+        tokio::select! {
+            biased;
+            changed = changes.changed() => if changed.is_err() { return },
+            _ = knowledge.changed() => {}
         }
     }
 }

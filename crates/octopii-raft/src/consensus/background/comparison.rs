@@ -6,18 +6,15 @@
 //! After it has applied entries, a follower compares itself with the leader, so an idle cluster
 //! sends nothing. While a node knows of a difference, it compares itself with all members. If a
 //! majority of the voters agrees on another revision, the node has *diverged*, and stops answering
-//! from its state. Until a majority has decided, the state is *disputed*, and the node refuses
-//! snapshots from a member that differs. Otherwise, the node would lose its own state, and count as
-//! a vote for the sender's state.
+//! from its state. Until a majority has decided, the state is *disputed*. The node then gives no
+//! answers either, and neither sends a snapshot nor takes one from a disputed member. Otherwise,
+//! the copy would count as a vote for the sender's state.
 //!
 //! Equal revisions hide a command that all members have skipped. They also hide that two members
 //! have skipped equally many different commands, unless one member was outvoted in between.
-//!
-//! A member that catches up by a snapshot cannot be compared if the others no longer remember its
-//! last log entry. If the leader is in a dispute, that member warns, and saves its own state first
-//! if its disk has room.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -39,6 +36,9 @@ use crate::protocol::types::{StoredMembership, is_majority};
 /// Minimum time between two comparisons.
 const PAUSE: Duration = Duration::from_millis(250);
 
+/// Time that a majority gets to decide a difference, before the members stop answering.
+const DECISION_TIME: Duration = Duration::from_millis(500);
+
 /// Runs until consensus stops.
 pub(crate) async fn run(local: LocalNode, network: MemberNetwork) {
     let mut applied = network.machine.applied();
@@ -50,6 +50,11 @@ pub(crate) async fn run(local: LocalNode, network: MemberNetwork) {
             None => true,
         };
         sleep(PAUSE).await;
+        // Only the next entries would store the commit position. After a crash without it, this
+        // node could not tell that a leader lacks the last write.
+        if applied.borrow().index == index {
+            network.log.flush_committed().await;
+        }
         if is_settled {
             tokio::select! {
                 biased;
@@ -89,14 +94,11 @@ pub(crate) async fn answer(
 pub(crate) enum SenderState {
     /// No difference is known.
     Unsuspected,
-    /// The sender may differ from this node, and no majority has confirmed the sender's state.
+    /// The sender differs from a member, and no majority has confirmed the sender's state.
     Disputed,
     /// The sender may differ from this node, but reports no dispute, or cannot be asked. A node of
     /// 0.1.5 never reports a dispute.
     Confirmed,
-    /// The sender is in a dispute with another member, and this node is too far behind for a
-    /// comparison.
-    Unverified,
 }
 
 /// Compares this node with the sender `id` of a snapshot now. After a restart, the snapshot can
@@ -128,16 +130,7 @@ pub(crate) async fn check_sender(
     // Ask the sender for the decision. The other members may no longer remember their revisions at
     // this node's last entry.
     match network.call(id, &member, message::IS_DISPUTED, (), network.check_time()).await {
-        Ok(true) if may_differ => SenderState::Disputed,
-        Ok(true) => {
-            let message = format!(
-                "node {id} differs from another member, and no majority has decided between them. \
-                 This node is too far behind to compare itself, so its copy will count as a vote \
-                 for the state of node {id}"
-            );
-            network.endpoint.monitor().record_repeated(EventKind::Diverged, message);
-            SenderState::Unverified
-        }
+        Ok(true) => SenderState::Disputed,
         _ if !may_differ => SenderState::Unsuspected,
         Ok(false) => SenderState::Confirmed,
         // A leader of an earlier release would never confirm a decision.
@@ -163,7 +156,13 @@ async fn compare(local: &LocalNode, network: &MemberNetwork, own: RevisionSample
         // A voter that always lags never reaches the latest entry, but may decide an earlier one.
         let disputed = network.differences.first_index().filter(|index| *index < own.index);
         let samples = disputed.and_then(|index| network.sample_at(index)).into_iter().chain([own]);
-        join_all(samples.map(|sample| compare_with_all(local, network, sample))).await;
+        let mut comparing =
+            pin!(join_all(samples.map(|sample| compare_with_all(local, network, sample))));
+        // A silent member must not delay the marker, or a restart would end the dispute.
+        if timeout(DECISION_TIME, &mut comparing).await.is_err() {
+            let is_undecided = network.differences.has_undecided() && !machine.is_diverged();
+            join(comparing, machine.set_disputed(is_undecided || machine.is_disputed())).await;
+        }
         if machine.is_diverged() {
             machine.set_disputed(false).await;
         } else if !network.differences.is_empty() {

@@ -11,6 +11,7 @@ use serde_bytes::ByteBuf;
 use tokio::time::Instant;
 
 use crate::apply::replicated::catch_panic;
+use crate::apply::state::DISPUTED;
 use crate::apply::state::DIVERGED;
 use crate::config::COMMAND_LIMIT;
 use crate::consensus::request::leader_operations::{AttemptResult, LeaderOperations};
@@ -69,6 +70,10 @@ impl LeaderOperations {
         // The replies would come from this state. The proposer tries the next leader.
         if machine.is_diverged() {
             return AttemptResult::Failed(DIVERGED.to_owned());
+        }
+        // The status still needs to learn whether the cluster can commit.
+        if machine.is_disputed() && !commands.iter().all(Command::is_no_op) {
+            return AttemptResult::Failed(DISPUTED.to_owned());
         }
         if let Some(typed) = &machine.typed {
             return Box::pin(self.propose_typed(&**typed, commands)).await;

@@ -145,7 +145,12 @@ impl LeaderClient {
                 }
                 // The leader refuses the requests of this node. An earlier attempt may have
                 // succeeded.
-                AttemptResult::Refused(reason) => return Err(timeout_error(start, Some(reason))),
+                AttemptResult::Refused(reason) => {
+                    if last.is_none() && Box::pin(self.removal.ask()).await {
+                        return Err(ConsensusError::Removed { node: self.network.node_id });
+                    }
+                    return Err(timeout_error(start, Some(reason)));
+                }
                 AttemptResult::Stopped(reason) if leader == self.network.node_id => {
                     return Err(ConsensusError::Stopped(reason));
                 }

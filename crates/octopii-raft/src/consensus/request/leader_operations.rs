@@ -18,6 +18,7 @@ use crate::consensus::request::working_members::{
 };
 use crate::core::muted;
 use crate::error::SHUT_DOWN;
+use crate::network::copy_guard::STILL_COPY;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
 use crate::network::message::{self, HelloReply, HelloRequest, MembershipChange, StateLoss};
@@ -55,6 +56,9 @@ pub(crate) struct LeaderOperations {
 impl LeaderOperations {
     /// Commits and applies one entry.
     pub(super) async fn write(&self, commands: EntryContent) -> AttemptResult<Vec<CommandOutcome>> {
+        if self.network.copy.is_copy() {
+            return AttemptResult::Failed(STILL_COPY.to_owned());
+        }
         match muted(self.local.raft.client_write(commands)).await {
             Ok(response) => AttemptResult::Done(response.data),
             Err(error) => from_write_error(error),
@@ -67,6 +71,9 @@ impl LeaderOperations {
         leader: LeaderId,
         commands: EntryContent,
     ) -> AttemptResult<()> {
+        if self.network.copy.is_copy() {
+            return AttemptResult::Failed(STILL_COPY.to_owned());
+        }
         let (responder, applied) = ProgressResponder::complete_only();
         let writing = self.local.raft.write(commands).with_leader(leader).responder(responder);
         if let Err(error) = muted(writing.into_future()).await {

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use crate::consensus::request::leader_operations::AttemptResult;
 use crate::core::muted;
-use crate::log::store::LogStore;
+use crate::network::copy_guard::STILL_COPY;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
 use crate::network::message;
@@ -31,19 +31,18 @@ const ASK_ALL_AFTER: Duration = Duration::from_millis(5);
 pub(crate) struct ReadIndex {
     local: LocalNode,
     network: MemberNetwork,
-    log: LogStore,
     /// The members that have confirmed the latest read.
     majority: Mutex<BTreeSet<NodeId>>,
 }
 
 impl ReadIndex {
-    pub(crate) fn new(local: LocalNode, network: MemberNetwork, log: LogStore) -> Self {
-        Self { local, network, log, majority: Mutex::default() }
+    pub(crate) fn new(local: LocalNode, network: MemberNetwork) -> Self {
+        Self { local, network, majority: Mutex::default() }
     }
 
     /// Returns the durable vote of this node.
     pub(crate) fn vote(&self) -> Option<WireVote> {
-        self.log.vote().map(Into::into)
+        self.network.trusted_vote()
     }
 
     /// Returns the position for the queries of node `from`. That node has read its `vote` after
@@ -62,6 +61,14 @@ impl ReadIndex {
             Ok(None) => return AttemptResult::NotLeader,
             Err(error) => return AttemptResult::Stopped(cause(&error)),
         };
+        if self.network.copy.is_copy() {
+            return AttemptResult::Failed(STILL_COPY.to_owned());
+        }
+        // A node that has not accepted this leader has not compared their histories yet.
+        let follows = |vote: WireVote| vote.committed && is_for(leader, Some(vote));
+        if from != self.local.node_id && !vote.is_none_or(follows) {
+            return AttemptResult::Failed(format!("node {from} does not follow the leader yet"));
+        }
         // Until then, a new leader does not know how far the previous one has committed.
         let Some(committed) = committed.filter(|id| id.leader_id == leader) else {
             return AttemptResult::Failed(

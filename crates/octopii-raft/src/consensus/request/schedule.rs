@@ -78,7 +78,7 @@ impl LeaderTimers {
             .await,
         );
         let restarting = async {
-            self.machine.check_not_diverged()?;
+            self.machine.check_trusted()?;
             let spared = self.spared(revisions.iter().copied().collect(), index).await?;
             let restart_all = move |state: &StateView| {
                 let restart = |timer| {

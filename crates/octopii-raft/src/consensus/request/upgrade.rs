@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use octopii_rpc::{Code, Status};
+use octopii_rpc::{Code, SelfDescribing, Status};
 use octopii_transport::{EventKind, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
+use serde_bytes::ByteBuf;
 
 use crate::consensus::request::leader_operations::{AttemptResult, LeaderOperations};
 use crate::network::message::{self, Upgraded, VersionReply};
@@ -166,7 +167,10 @@ impl LeaderOperations {
         for (&id, member) in members {
             match self.support_of(id, member).await {
                 Ok(support) if support.types.is_empty() => {}
-                Ok(support) => supported.push((id, support.types)),
+                Ok(support) => match self.check_initial_state(id, member, &support).await {
+                    AttemptResult::Done(()) => supported.push((id, support.types)),
+                    failure => return failure,
+                },
                 Err(status) => {
                     return AttemptResult::Failed(format!(
                         "node {id} does not report its version: {status}"
@@ -180,6 +184,44 @@ impl LeaderOperations {
                 "{difference}. Restart all members with the same types"
             )),
         }
+    }
+
+    /// Checks that a node with the same types would apply the log to the same state as this one.
+    async fn check_initial_state(
+        &self,
+        id: NodeId,
+        member: &Member,
+        support: &SupportedVersions,
+    ) -> AttemptResult<()> {
+        let Some(typed) = &self.network.machine.typed else { return AttemptResult::Done(()) };
+        if id == self.local.node_id || support.types != typed.supported() {
+            return AttemptResult::Done(());
+        }
+        let limit = self.network.check_time();
+        for version in typed.version_numbers() {
+            let own = self.network.log.initial_state(version).unwrap_or_default();
+            let asking = self.network.call(id, member, message::INITIAL_STATE, version, limit);
+            let other: ByteBuf = match asking.await {
+                Ok(other) => other,
+                Err(status) if status.code == Code::Unimplemented => break,
+                Err(status) => {
+                    return AttemptResult::Failed(format!(
+                        "node {id} does not report its initial state: {status}"
+                    ));
+                }
+            };
+            // The order of a hash map is no difference.
+            let lacks = |whole, part| matches!(SelfDescribing::find_loss(part, whole), Ok(Some(_)));
+            let are_recorded = !own.is_empty() && !other.is_empty();
+            if are_recorded && (lacks(&own, &other) || lacks(&other, &own)) {
+                return AttemptResult::Refused(format!(
+                    "node {id} begins with another state than node {}: pass the same value to \
+                     `replicate` on every member, and add data with commands",
+                    self.local.node_id
+                ));
+            }
+        }
+        AttemptResult::Done(())
     }
 
     /// Returns `None` if the node is too old to know the request.
@@ -259,6 +301,8 @@ impl LeaderOperations {
                      types, which that node may not be able to read"
                 ))
             }
+            // A snapshot would replace the initial state.
+            Ok(()) if purged.is_none() => self.check_initial_state(id, member, &support).await,
             Ok(()) => AttemptResult::Done(()),
         }
     }

@@ -142,7 +142,7 @@ impl LeaderOperations {
         deadline: Instant,
     ) -> AttemptResult<()> {
         if !voters.contains(&old) {
-            if let Err(attempt) = self.ask_machine(&voters, Some(old)).await {
+            if let Err(attempt) = self.ask_machine(&voters, Some(old), loss).await {
                 return attempt;
             }
             return self.commit_change(ChangeMembers::RemoveNodes([old].into()), true).await;
@@ -208,7 +208,7 @@ impl LeaderOperations {
         }
         // This check is the last one, so that the state cannot change much before the membership
         // does.
-        self.ask_machine(voters, removed).await?;
+        self.ask_machine(voters, removed, loss).await?;
         if loss == StateLoss::Accepted {
             self.let_keep_state(&health.beyond_repair(voters), voters).await?;
         }
@@ -276,15 +276,22 @@ impl LeaderOperations {
         &self,
         voters: &BTreeSet<NodeId>,
         removed: Option<NodeId>,
+        loss: StateLoss,
     ) -> Result<(), AttemptResult<()>> {
         self.leave_to_successor_if_diverged()?;
+        if loss == StateLoss::Refused {
+            let trusted = self.network.machine.check_trusted();
+            let refuse = |error| format!("{error}. To change the members anyway, add --force");
+            trusted.map_err(refuse).map_err(AttemptResult::Refused)?;
+        }
         let Some(machine) = self.network.machine.disk_machine.clone() else { return Ok(()) };
         let members =
             self.local.membership().nodes().map(|(id, member)| (*id, member.incarnation)).collect();
         let voters = voters.clone();
-        let checking = self.network.machine.read(WorkClass::Cluster, move |state| {
-            machine.check_voters(state, &members, &voters, removed)
-        });
+        let checking =
+            self.network.machine.read_even_if_doubtful(WorkClass::Cluster, move |state| {
+                machine.check_voters(state, &members, &voters, removed)
+            });
         let objection = checking.await.unwrap_or_else(|error| Some(error.to_string()));
         objection.map_or(Ok(()), |reason| Err(AttemptResult::Refused(reason)))
     }

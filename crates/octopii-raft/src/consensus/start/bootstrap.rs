@@ -62,6 +62,9 @@ pub(crate) async fn bootstrap(
         if node.local.has_lost_its_log() && !is_added {
             return Err(BootstrapError::DataLost { node: me });
         }
+        if missing.is_empty() && !is_added && !node.local.may_form() {
+            return Err(BootstrapError::FormedBefore { node: me });
+        }
         *obstacle.lock() = (!missing.is_empty()).then(|| BootstrapError::Unreachable {
             waited: start.elapsed(),
             missing: missing.clone(),

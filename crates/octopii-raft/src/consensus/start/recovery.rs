@@ -47,6 +47,14 @@ pub(crate) struct SnapshotRecovery {
     pub(crate) config: Arc<RaftConfig>,
 }
 
+/// Whether a node may copy the state of a member that is in a dispute.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DisputedState {
+    Refused,
+    /// The operator has ordered a repair, and so has chosen that state.
+    Accepted,
+}
+
 /// A member that is asked for a snapshot.
 pub(super) struct SnapshotSupplier {
     pub(super) connection: Connection,
@@ -75,7 +83,7 @@ impl SnapshotRecovery {
             .or(meta.last.map(Into::into))
             .ok_or(SnapshotRecoveryError::UnknownPosition)?;
         let members = self.current_members(meta.membership.nodes, last, wal).await?;
-        let fetching = self.ask_members(members, |supplier| {
+        let fetching = self.ask_members(members, DisputedState::Refused, |supplier| {
             Box::pin(async move { self.request_file(&supplier, last.index).await })
         });
         let (meta, path) = fetching.await?;
@@ -107,6 +115,7 @@ impl SnapshotRecovery {
     pub(super) async fn ask_members<'a, T>(
         &self,
         mut members: BTreeMap<NodeId, Member>,
+        disputed_state: DisputedState,
         request: impl Fn(SnapshotSupplier) -> BoxFuture<'a, Result<T, SnapshotRequestError>>,
     ) -> Result<T, SnapshotRecoveryError> {
         members.remove(&self.endpoint.node_id());
@@ -125,8 +134,12 @@ impl SnapshotRecovery {
             let mut failures = Vec::new();
             for (id, member) in &members {
                 let answer = match self.connect(*id, member, &received).await {
+                    Ok(supplier) if !self.is_disputed(&supplier).await => request(supplier).await,
+                    Ok(_) if disputed_state == DisputedState::Refused => {
+                        Err(SnapshotRequestError::Disputed)
+                    }
                     Ok(supplier) => {
-                        if self.is_disputed(&supplier).await && disputed.insert(*id) {
+                        if disputed.insert(*id) {
                             self.warn_of_dispute(*id);
                         }
                         request(supplier).await
@@ -263,6 +276,8 @@ pub(crate) enum SnapshotRequestError {
     Call(Status),
     #[error("{0}")]
     InvalidReply(io::Error),
+    #[error("it differs from another member, and no majority has decided between them")]
+    Disputed,
     #[error("the snapshot did not arrive")]
     NotReceived,
     #[error("{0}")]

@@ -13,7 +13,9 @@ use openraft::storage::RaftStateMachine;
 use crate::apply::adapter::RaftMachine;
 use crate::apply::headroom::SHORT;
 use crate::apply::state::SharedMachine;
-use crate::consensus::start::recovery::{SnapshotRecovery, SnapshotRequestError, SnapshotSupplier};
+use crate::consensus::start::recovery::{
+    DisputedState, SnapshotRecovery, SnapshotRequestError, SnapshotSupplier,
+};
 use crate::core::muted;
 use crate::error::{SnapshotError, StartError};
 use crate::network::message::{self, MemberRequest, SegmentReply, SegmentRequest};
@@ -56,6 +58,13 @@ pub(super) async fn repair_if_requested(
 }
 
 async fn replace_state(recovery: &SnapshotRecovery, mut machine: RaftMachine) -> io::Result<()> {
+    if machine.shared.has_lost_writes() {
+        return Err(io::Error::other(
+            "the Raft log of this node has entries that the cluster has lost, so only a new node \
+             can take its place",
+        ));
+    }
+
     // The backup must also contain the commands after the latest snapshot.
     let mut log = machine.log.clone();
     let node_id = recovery.endpoint.node_id();
@@ -72,7 +81,8 @@ async fn replace_state(recovery: &SnapshotRecovery, mut machine: RaftMachine) ->
     let last = applied.index.max(shared.divergence().unwrap_or_default().index);
     let members = membership.nodes().map(|(id, member)| (*id, member.clone())).collect();
     let members = recovery.current_members(members, applied, log.wal()).await;
-    let fetching = recovery.ask_members(members.map_err(io::Error::other)?, |supplier| {
+    let members = members.map_err(io::Error::other)?;
+    let fetching = recovery.ask_members(members, DisputedState::Accepted, |supplier| {
         Box::pin(receive(recovery, &shared, supplier, last))
     });
     let (meta, staged) = fetching.await.map_err(io::Error::other)?;

@@ -123,6 +123,10 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
         Change::RollBack { ordered, batch } => edit(state, name, |state, release| {
             Ok(release.undo(ordered, Some(batch), &followers(state, name)?, revision)?)
         }),
+        Change::Interrupt => edit(state, name, |_, release| {
+            release.ledger.interrupted = revision;
+            Ok(())
+        }),
         Change::Leftovers { node, bytes } => edit(state, name, |_, release| {
             let leftovers = &mut release.ledger.leftovers;
             leftovers.insert(node, bytes);
@@ -300,7 +304,8 @@ fn load(state: &StateWriter<'_>, name: &str) -> io::Result<ReleaseDraft> {
         || ReleaseRecord { name: name.to_owned(), keep: DEFAULT_KEEP, ..ReleaseRecord::default() };
     let record = get(state, &record_key(name))?.unwrap_or_else(new);
     let tracks_rollouts = state.cluster_version >= version::SIXTH;
-    Ok(ReleaseDraft { record, ledger: ledger(state, name)?, tracks_rollouts })
+    let spares_commands = state.cluster_version >= version::SEVENTH;
+    Ok(ReleaseDraft { record, ledger: ledger(state, name)?, tracks_rollouts, spares_commands })
 }
 
 fn store(

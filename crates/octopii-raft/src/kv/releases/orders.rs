@@ -24,6 +24,8 @@ pub(super) struct ReleaseDraft {
     pub(super) ledger: ReleaseLedger,
     /// Whether the rules of cluster version 6 apply.
     pub(super) tracks_rollouts: bool,
+    /// Whether a rollback lets running commands finish, as from cluster version 7 on.
+    pub(super) spares_commands: bool,
 }
 
 impl ReleaseDraft {
@@ -281,11 +283,13 @@ impl ReleaseDraft {
     /// Ends the rollout, and makes the version before it the head. If that is the head already,
     /// `moved` stays, because the followers that have not switched have nothing to do.
     fn take_back(&mut self, state: RolloutState, revision: u64) {
-        let Self { record, ledger, .. } = self;
+        let Self { record, ledger, spares_commands, .. } = self;
         if let Some(rollout) = &mut ledger.rollout {
             rollout.end(state, revision);
         }
-        ledger.interrupted = revision;
+        if !*spares_commands {
+            ledger.interrupted = revision;
+        }
         ledger.tracking.taken.clear();
         record.ordered = revision;
 

@@ -16,7 +16,7 @@ use octopii_transport::internal::WorkClass;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::apply::state::{DIVERGED, HistoryObserver};
+use crate::apply::state::HistoryObserver;
 use crate::consensus::Consensus;
 use crate::kv::keys;
 use crate::kv::message::{KeyRange, KvChange, KvResponse};
@@ -184,8 +184,8 @@ impl FeedSession {
                 () = self.wake.notified() => {}
                 () = std::future::ready(()), if self.pass.is_some() => {}
             }
-            if self.publisher.consensus.is_diverged() {
-                return Err(Status::new(Code::Unavailable, DIVERGED));
+            if let Err(doubt) = self.publisher.consensus.check_trusted() {
+                return Err(Status::new(Code::Unavailable, doubt.to_string()));
             }
             self.take_queue(&mut update)?;
             self.read_history(&mut update).await?;

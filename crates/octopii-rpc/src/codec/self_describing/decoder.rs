@@ -86,7 +86,7 @@ impl<'de> Decoder<'de> {
         let value = self.reader.token()?;
         self.reader.at = at;
         // `#[serde(tag)]` on a struct adds a field with the name of the struct.
-        if value == Token::None || value == Token::Text(expected.name) {
+        if matches!(value, Token::None | Token::Unit) || value == Token::Text(expected.name) {
             return Ok(());
         }
         let name = expected.name;

@@ -26,6 +26,7 @@ use super::entry_errors::{unreadable, vanished};
 use super::visited::VisitedEntries;
 use crate::directory::overlap::{UNKNOWN, leads_into_destination, mark};
 use crate::directory::path::{EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_NAME};
+use crate::directory::protocol::directory_mark;
 use crate::directory::protocol::{ManifestEntry, SourceMessage, SourceStamp};
 use crate::plan::RELEASE;
 use crate::protocol::inode::Inode;
@@ -166,7 +167,9 @@ impl SourceWalk {
 
     /// Returns the description again after the last entry, if the next walk can learn more from it.
     pub(crate) fn final_description(&self) -> Option<SourceMessage> {
-        let lacks_acls = !self.has_seen_acl && !self.plan.archive;
+        // Without a mark, the next walk cannot tell this directory from another one at its path.
+        let has_mark = directory_mark(&*self.root, Path::new("")).is_some();
+        let lacks_acls = has_mark && !self.has_seen_acl && !self.plan.archive;
         let stamp = SourceStamp { lacks_acls, ..self.stamp };
         lacks_acls.then_some(SourceMessage { stamp, ..self.description? })
     }

@@ -81,6 +81,12 @@ pub(crate) struct RevocationList {
     generation: u64,
 }
 
+#[derive(Default)]
+struct UsedRoom {
+    subjects: usize,
+    entries: usize,
+}
+
 /// Result of [`RevocationList::add`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct AddedRevocations {
@@ -102,7 +108,8 @@ impl AddedRevocations {
 }
 
 impl RevocationList {
-    /// Maximum number of revoked nodes and certificates.
+    /// Maximum number of revoked nodes and certificates, and apart from them, of nodes that have
+    /// rotated their key.
     pub(crate) const MAX: usize = 4096;
 
     /// Maximum number of revocations. During a change of authorities, two of them can revoke the
@@ -116,6 +123,13 @@ impl RevocationList {
     pub(crate) fn covers(&self, peer: &PeerIdentity, certificate: &CertificateHash) -> bool {
         self.entries.contains_key(&RevocationSubject::Node(peer.node_id))
             || self.entries.contains_key(&RevocationSubject::Certificate(*certificate))
+    }
+
+    /// Returns whether a rotation has ended the certificate of this `generation`.
+    pub(crate) fn is_superseded(&self, peer: &PeerIdentity, generation: u64) -> bool {
+        let rotations =
+            self.entries.get(&RevocationSubject::EarlierCertificates(peer.node_id, peer.role));
+        rotations.is_some_and(|by_signer| by_signer.values().any(|it| generation < it.signed_at))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -190,7 +204,14 @@ impl RevocationList {
     /// thus end up with the same list.
     pub(crate) fn add(&mut self, verified: Vec<VerifiedRevocation>) -> AddedRevocations {
         let mut added = AddedRevocations::default();
-        let mut count = self.count();
+        let mut of_operators = UsedRoom::default();
+        let mut of_rotations = UsedRoom::default();
+        for (subject, by_signer) in &self.entries {
+            let used = if subject.is_of_rotation() { &mut of_rotations } else { &mut of_operators };
+            used.subjects += 1;
+            used.entries += by_signer.len();
+        }
+
         for VerifiedRevocation { revocation, signer } in verified {
             if !self.authorities.trust(&signer) {
                 added.untrusted += 1;
@@ -200,13 +221,17 @@ impl RevocationList {
             let subject = revocation.subject;
             let by_signer = self.entries.get(&subject);
             let is_revoked = by_signer.is_some();
+            let used = if subject.is_of_rotation() { &mut of_rotations } else { &mut of_operators };
             let has_room =
-                count < Self::MAX_ENTRIES && (is_revoked || self.entries.len() < Self::MAX);
+                used.entries < Self::MAX_ENTRIES && (is_revoked || used.subjects < Self::MAX);
             match by_signer.and_then(|by_signer| by_signer.get(&signer)) {
                 Some(known) if known.signed_at >= revocation.signed_at => continue,
                 // The later revocation takes the place of the known one, so it needs no room.
                 Some(_) => {}
-                None if has_room => count += 1,
+                None if has_room => {
+                    used.entries += 1;
+                    used.subjects += usize::from(!is_revoked);
+                }
                 None => {
                     added.refused += 1;
                     continue;
@@ -231,7 +256,11 @@ impl RevocationList {
     /// subjects that are no longer revoked.
     pub(crate) fn trust(&mut self, authorities: TrustedAuthorities) -> usize {
         self.authorities = authorities;
-        let subjects_before = self.entries.len();
+        // The certificates that a rotation has ended do not outlive their authority.
+        let revoked_subjects = |entries: &BTreeMap<RevocationSubject, _>| {
+            entries.keys().filter(|subject| !subject.is_of_rotation()).count()
+        };
+        let subjects_before = revoked_subjects(&self.entries);
         let count_before = self.count();
 
         for by_signer in self.entries.values_mut() {
@@ -242,7 +271,7 @@ impl RevocationList {
         if self.count() < count_before {
             self.generation += 1;
         }
-        subjects_before - self.entries.len()
+        subjects_before - revoked_subjects(&self.entries)
     }
 }
 
@@ -251,7 +280,7 @@ const DAMAGED: IdentityError = IdentityError::Malformed { input: "a list of revo
 /// Decodes the output of [`RevocationList::to_bytes`].
 pub(super) fn parse(bytes: &[u8]) -> Result<Vec<Revocation>, IdentityError> {
     let (entries, rest) = bytes.as_chunks::<{ Revocation::LEN }>();
-    if !rest.is_empty() || entries.len() > RevocationList::MAX_ENTRIES {
+    if !rest.is_empty() || entries.len() > 2 * RevocationList::MAX_ENTRIES {
         return Err(DAMAGED);
     }
     entries.iter().map(|entry| Revocation::from_bytes(entry)).collect()

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use octopii_raft::Consensus;
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::{
-    CertificateHash, Endpoint, IdentityError, NodeId, NodeKey, PeerIdentity, Revocation,
-    RevocationSubject, Right, Rights,
+    Endpoint, IdentityError, NodeId, NodeKey, PeerIdentity, Revocation, RevocationSubject, Right,
+    Rights,
 };
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ use super::tokens::{TokenStoreError, TokenSummary};
 use super::{CertificateIssuer, RenewError};
 use crate::certificates::control_executor;
 use crate::service::builtins::BuiltinRouter;
-use crate::service::{require_administrator, require_operator};
+use crate::service::require_operator;
 
 pub(crate) const CREATE_TOKEN: &str = "octopii.token.create";
 /// Like [`CREATE_TOKEN`], with the text of the rights. An earlier release lacks it, and so cannot
@@ -27,6 +27,8 @@ pub(crate) const LIST_TOKENS: &str = "octopii.token.list";
 pub(crate) const TOKEN_RIGHTS: &str = "octopii.token.rights";
 pub(crate) const REVOKE_TOKEN: &str = "octopii.token.revoke";
 pub(crate) const RENEW: &str = "octopii.renew";
+/// Revokes the caller's certificates that were issued before this time, in microseconds since 1970.
+pub(crate) const RETIRE: &str = "octopii.retire_certificates";
 pub(crate) const LIST_ISSUED: &str = "octopii.issued";
 pub(crate) const ISSUED_RIGHTS: &str = "octopii.issued_rights";
 
@@ -106,7 +108,7 @@ pub(crate) fn register(
     is_advertised: bool,
 ) {
     let Some(issuer) = issuer else {
-        for method in ADMINISTRATION.into_iter().chain([RENEW]) {
+        for method in ADMINISTRATION.into_iter().chain([RENEW, RETIRE]) {
             router
                 .require(method, Right::Connect)
                 .register_raw(method, |_: Context, _| async { Err(not_issuing()) });
@@ -129,74 +131,47 @@ pub(crate) fn register(
         &creator,
         |creator, context, (request, rights)| create_token(creator, context, request, rights),
     );
-    router.add(
-        LIST_TOKENS,
-        Right::Unlimited,
-        &state,
-        async |(issuer, endpoint), context, (): ()| {
-            require_administrator(&context)?;
-            Ok(control_executor(&endpoint).blocking(move || issuer.list(SystemTime::now())).await)
-        },
-    );
-    router.add(
-        TOKEN_RIGHTS,
-        Right::Unlimited,
-        &state,
-        async |(issuer, endpoint), context, (): ()| {
-            require_administrator(&context)?;
-            Ok(control_executor(&endpoint).blocking(move || issuer.store.lock().rights()).await)
-        },
-    );
+    router.add_for_administrators(LIST_TOKENS, &state, |(issuer, endpoint), (): ()| async move {
+        Ok(control_executor(&endpoint).blocking(move || issuer.list(SystemTime::now())).await)
+    });
+    router.add_for_administrators(TOKEN_RIGHTS, &state, |(issuer, endpoint), (): ()| async move {
+        Ok(control_executor(&endpoint).blocking(move || issuer.store.lock().rights()).await)
+    });
     router.add(
         REVOKE_TOKEN,
         Right::Unlimited,
         &state,
         async |(issuer, endpoint), context, id: String| {
             require_operator(&context)?;
-            control_executor(&endpoint)
-                .blocking(move || issuer.store.lock().revoke(&id))
-                .await
-                .map_err(store_status)
+            let revoked = revoked_subjects(&endpoint);
+            let is_revoked = move |node| revoked.contains(&RevocationSubject::Node(node));
+            let revoking = move || issuer.store.lock().revoke(&id, is_revoked);
+            control_executor(&endpoint).blocking(revoking).await.map_err(store_status)
         },
     );
     router.add(RENEW, Right::Connect, &state, async |(issuer, endpoint), context, request: Renewal| {
         let Context { peer, rights, remote_addr: remote, .. } = context;
         // An attacker with a node's key can exchange it for another one. The record must show the
         // result.
-        let renewing = move || issuer.renew(&peer, &rights, &request, Some(remote), SystemTime::now());
+        let generation = endpoint.next_generation(peer.node_id);
+        let renewing = move || issuer.renew(&peer, &rights, &request, Some(remote), generation);
         let renewed = control_executor(&endpoint).blocking(renewing).await;
         let certified = renewed.map_err(|e| renew_status(&e))?;
         let certificate = certified.hash();
         tracing::info!(node_id = peer.node_id, role = %peer.role, %remote, %certificate, "renewed a certificate");
         Ok(certified.to_bytes())
     });
-    router.add(
-        LIST_ISSUED,
-        Right::Unlimited,
-        &state,
-        async |(issuer, endpoint), context, node_id| {
-            require_administrator(&context)?;
-            let revoked: BTreeSet<RevocationSubject> =
-                endpoint.durable_revocations().iter().map(Revocation::subject).collect();
-            let is_revoked = move |id, certificate: &CertificateHash| {
-                revoked.contains(&RevocationSubject::Node(id))
-                    || revoked.contains(&RevocationSubject::Certificate(*certificate))
-            };
-            // The call blocks while another certificate is recorded.
-            Ok(control_executor(&endpoint)
-                .blocking(move || issuer.issued(node_id, is_revoked))
-                .await)
-        },
-    );
-    router.add(
-        ISSUED_RIGHTS,
-        Right::Unlimited,
-        &state,
-        async |(issuer, endpoint), context, (): ()| {
-            require_administrator(&context)?;
-            Ok(control_executor(&endpoint).blocking(move || issuer.issued_rights()).await)
-        },
-    );
+    router.add(RETIRE, Right::Connect, &state, async |(issuer, endpoint), context, generation| {
+        issuer.retire(&endpoint, &context.peer, generation).await
+    });
+    router.add_for_administrators(LIST_ISSUED, &state, |(issuer, endpoint), node_id| async move {
+        let revocations = endpoint.durable_revocations();
+        // The call blocks while another certificate is recorded.
+        Ok(control_executor(&endpoint).blocking(move || issuer.issued(node_id, &revocations)).await)
+    });
+    router.add_for_administrators(ISSUED_RIGHTS, &state, |(issuer, endpoint), (): ()| async move {
+        Ok(control_executor(&endpoint).blocking(move || issuer.issued_rights()).await)
+    });
     router
         .describe_response::<String>(CREATE_TOKEN)
         .describe_response::<String>(CREATE_LIMITED_TOKEN)
@@ -204,7 +179,12 @@ pub(crate) fn register(
         .describe_response::<BTreeMap<String, String>>(TOKEN_RIGHTS)
         .describe_response::<IssuedList>(LIST_ISSUED)
         .describe_response::<Vec<TokenSummary>>(LIST_TOKENS)
+        .describe_response::<()>(RETIRE)
         .describe_response::<bool>(REVOKE_TOKEN);
+}
+
+fn revoked_subjects(endpoint: &Endpoint) -> BTreeSet<RevocationSubject> {
+    endpoint.revocations().iter().map(Revocation::subject).collect()
 }
 
 /// The parts of the issuing node that a new join token needs.
@@ -243,15 +223,19 @@ fn member_address(consensus: &Consensus) -> Option<String> {
     (!is_wildcard).then(|| own.addr.to_string())
 }
 
-/// Returns the ids of all members and of all revoked nodes.
+/// Returns the ids of all members, and of all nodes that are removed or revoked.
 fn used_ids(endpoint: &Endpoint, consensus: Option<&Consensus>) -> BTreeSet<NodeId> {
-    let revoked = endpoint.revocations();
-    let revoked = revoked.iter().filter_map(|revocation| match revocation.subject() {
-        RevocationSubject::Node(id) => Some(id),
-        RevocationSubject::Certificate(_) => None,
-    });
-    let members = consensus.map(|consensus| consensus.status().members).unwrap_or_default();
-    revoked.chain(members.iter().map(|member| member.id)).collect()
+    let mut used = BTreeSet::new();
+    for subject in revoked_subjects(endpoint) {
+        if let RevocationSubject::Node(id) = subject {
+            used.insert(id);
+        }
+    }
+    if let Some(consensus) = consensus {
+        used.extend(consensus.status().members.iter().map(|member| member.id));
+        used.extend(consensus.removed_members());
+    }
+    used
 }
 
 // `Unavailable` makes the client ask the next node, because this node has done nothing.
@@ -278,6 +262,7 @@ fn store_status(e: TokenStoreError) -> Status {
     let code = match &e {
         TokenStoreError::Full | TokenStoreError::NoId => Code::ResourceExhausted,
         TokenStoreError::IdTaken(_)
+        | TokenStoreError::Used(_)
         | TokenStoreError::NoAddress
         | TokenStoreError::AuthorityChanging => Code::FailedPrecondition,
         TokenStoreError::Io(_) => Code::Internal,

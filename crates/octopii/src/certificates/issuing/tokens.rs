@@ -39,10 +39,15 @@ pub(crate) enum TokenStoreError {
     #[error("the lifetime of a join token must be between a second and a year")]
     Lifetime,
     #[error(
-        "node id {0} is in use or revoked, or is reserved for a join token (see `octopii token \
-         list`): choose another id, or omit the id"
+        "node id {0} is in use or revoked, has been removed, or is reserved for a join token (see \
+         `octopii token list`): choose another id, or omit the id"
     )]
     IdTaken(NodeId),
+    #[error(
+        "node {0} has already joined with this token, and keeps its access: run `octopii cluster \
+         revoke {0}` to end that, and `octopii cluster remove {0}` first if it is a member"
+    )]
+    Used(NodeId),
     #[error("this node found no free node id: choose one with --id")]
     NoId,
     #[error(
@@ -144,6 +149,8 @@ pub(super) struct NewToken {
 
 const FORMAT: u32 = 1;
 
+type Certification = Result<IssuedCertificate, JoinRefusal>;
+
 impl TokenStore {
     pub(crate) fn open(file: LeasedFile) -> Result<Self, DataDirError> {
         let damaged = |reason: String| DataDirError::Damaged { path: file.path.clone(), reason };
@@ -213,7 +220,7 @@ impl TokenStore {
         verifier: &TokenVerifier,
         public_key: &[u8; 32],
         now: SystemTime,
-        certify: impl FnOnce(NodeId, PeerRole, &Rights) -> Result<IssuedCertificate, JoinRefusal>,
+        certify: impl FnOnce(NodeId, PeerRole, &Rights, u64) -> Certification,
     ) -> Result<(NodeId, PeerRole, Rights, IssuedCertificate), JoinRefusal> {
         let verifier = verifier.to_string();
         let key = HEXLOWER.encode(public_key);
@@ -229,7 +236,9 @@ impl TokenStore {
         }
         let id = token.node_id;
         let rights = token.rights.parse().map_err(|e: IdentityError| failed(&e.to_string()))?;
-        let certified = certify(id, role, &rights)?;
+        // The end of the second, so that an earlier rotation does not cover the certificate.
+        let generation = token.created.saturating_add(1).saturating_mul(1_000_000);
+        let certified = certify(id, role, &rights, generation)?;
         let certificate = certified.hash().to_string();
         if token.used_by.is_some() {
             if token.certificate.as_ref() != Some(&certificate) {
@@ -274,8 +283,20 @@ impl TokenStore {
     }
 
     /// Removes a token by its short name from [`list`](Self::list). Returns whether the token
-    /// existed. Durable on return.
-    pub(super) fn revoke(&mut self, id: &str) -> Result<bool, TokenStoreError> {
+    /// existed. Fails if it has admitted a node, unless that node `is_revoked`. Durable on return.
+    pub(super) fn revoke(
+        &mut self,
+        id: &str,
+        is_revoked: impl Fn(NodeId) -> bool,
+    ) -> Result<bool, TokenStoreError> {
+        let token = self.content.token.iter().find(|t| short(&t.verifier) == id);
+        if let Some(token) = token
+            && token.used_by.is_some()
+            && !is_revoked(token.node_id)
+        {
+            return Err(TokenStoreError::Used(token.node_id));
+        }
+
         let mut next = self.content.clone();
         next.token.retain(|t| short(&t.verifier) != id);
         if next.token.len() == self.content.token.len() {
@@ -374,7 +395,7 @@ mod tests {
     ) -> Result<(NodeId, PeerRole), JoinRefusal> {
         let key = [key; 32];
         let certify =
-            |id, role, _: &Rights| authority.certify(id, role, &key).map_err(|e| panic!("{e}"));
+            |id, role, _: &Rights, _| authority.certify(id, role, &key).map_err(|e| panic!("{e}"));
         store.redeem(&token.verifier(), &key, now, certify).map(|(id, role, ..)| (id, role))
     }
 
@@ -393,7 +414,7 @@ mod tests {
             // If the response was lost, the same key gets the same result.
             assert_eq!(redeem(store, &token, 1, now(), &authority), Ok((id, role)));
             assert_eq!(redeem(store, &token, 2, now(), &authority), Err(JoinRefusal::Used));
-            let refused = store.redeem(&token.verifier(), &[2; 32], now(), |_, _, _| {
+            let refused = store.redeem(&token.verifier(), &[2; 32], now(), |_, _, _, _| {
                 panic!("another key is certified")
             });
             assert!(matches!(refused, Err(JoinRefusal::Used)));
@@ -413,8 +434,8 @@ mod tests {
             Err(JoinRefusal::Expired)
         );
         assert_eq!(store.list(now() + HOUR)[0].state, TokenState::Expired);
-        assert!(store.revoke(&withdrawn.verifier().short()).unwrap());
-        assert!(!store.revoke("0000000000000000").unwrap());
+        assert!(store.revoke(&withdrawn.verifier().short(), |_| false).unwrap());
+        assert!(!store.revoke("0000000000000000", |_| false).unwrap());
         let mut store = open(&dir);
         assert_eq!(redeem(&mut store, &withdrawn, 1, now(), &authority), Err(JoinRefusal::Unknown));
         assert_eq!(redeem(&mut store, &late, 1, now(), &authority), Ok((5, PeerRole::Member)));

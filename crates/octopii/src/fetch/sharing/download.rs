@@ -1,22 +1,29 @@
 //! Reads a shared file in this process.
 
-use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, try_unfold};
 use octopii_rpc::{Code, Status};
+use octopii_sha256::internal::Sha256;
 use octopii_transport::Executor;
 use octopii_vfs::{FileHandle, FileVersion};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::shares::io_status;
 use crate::service::slots::RequestSlot;
 
 /// Size of a piece in bytes.
 const PIECE: u64 = 256 << 10;
+
+/// Time for which the check of a whole file counts for its ranges. Some programs download a large
+/// file in hundreds of them.
+const CHECK_LASTS: Duration = Duration::from_secs(600);
 
 /// An open shared file, from [`Guest::open_shared`](crate::Guest::open_shared).
 #[derive(Debug)]
@@ -25,7 +32,43 @@ pub struct Download {
     pub(crate) version: FileVersion,
     pub(crate) path: String,
     pub(crate) executor: Executor,
+    pub(crate) check: Option<ContentCheck>,
     pub(crate) _slot: RequestSlot,
+}
+
+/// What a file of a release must contain.
+#[derive(Debug)]
+pub(crate) struct ExpectedContent {
+    pub(crate) size: u64,
+    digest: [u8; 32],
+    /// The state of the file at its latest check, and the time of that check.
+    verified: Mutex<Option<(FileVersion, Instant)>>,
+}
+
+/// Keeps a download from ending with other content than the expected one.
+pub(crate) struct ContentCheck {
+    pub(crate) expected: Arc<ExpectedContent>,
+    /// Reports damage, and returns the error for the reader.
+    pub(crate) on_damage: Box<dyn Fn() -> Status + Send + Sync>,
+}
+
+impl fmt::Debug for ContentCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.expected.fmt(f)
+    }
+}
+
+impl ExpectedContent {
+    pub(crate) fn new(size: u64, digest: [u8; 32]) -> Self {
+        Self { size, digest, verified: Mutex::new(None) }
+    }
+}
+
+/// The checksums of the pieces of a range so far.
+#[derive(Default)]
+struct RangeChecksums {
+    crc: u32,
+    sha256: Sha256,
 }
 
 impl Download {
@@ -50,40 +93,46 @@ impl Download {
     /// data. The file is allowed to grow.
     pub fn read(self, range: Range<u64>) -> BoxStream<'static, Result<Bytes, Status>> {
         let this = Arc::new(self);
-        let pieces = try_unfold((range.start, 0), move |(at, checksum)| {
-            let this = Arc::clone(&this);
-            let range = range.clone();
-            async move {
-                if at >= range.end {
-                    return Ok(None);
+        let pieces =
+            try_unfold((range.start, RangeChecksums::default()), move |(at, mut checksums)| {
+                let this = Arc::clone(&this);
+                let range = range.clone();
+                async move {
+                    if at >= range.end {
+                        return Ok(None);
+                    }
+                    let executor = this.executor.clone();
+                    let now = executor.now();
+                    let reading = move || {
+                        let piece = this.next_piece(&range, at, &mut checksums.crc)?;
+                        this.verify(&range, at, &piece, &mut checksums.sha256, now)?;
+                        Ok::<_, Status>((piece, checksums))
+                    };
+                    let (piece, checksums) = executor.blocking(reading).await?;
+                    let next = (at + piece.len() as u64, checksums);
+                    Ok(Some((piece.into(), next)))
                 }
-                let executor = this.executor.clone();
-                let (piece, checksum) =
-                    executor.blocking(move || this.next_piece(&range, at, checksum)).await?;
-                let next = (at + piece.len() as u64, checksum);
-                Ok(Some((piece.into(), next)))
-            }
-        });
+            });
         pieces.boxed()
     }
 
-    /// Returns the piece at `at`, and the checksum of the range up to its end. Blocks.
+    /// Returns the piece at `at`, and adds it to the `checksum` of the range. Blocks.
     fn next_piece(
         &self,
         range: &Range<u64>,
         at: u64,
-        checksum: u32,
-    ) -> Result<(Vec<u8>, u32), Status> {
-        let reading = || {
+        checksum: &mut u32,
+    ) -> Result<Vec<u8>, Status> {
+        let mut reading = || {
             let piece = self.piece(at, range.end)?;
-            let checksum = crc32c::crc32c_append(checksum, &piece);
+            *checksum = crc32c::crc32c_append(*checksum, &piece);
             let is_last = at + piece.len() as u64 == range.end;
             // Only a second read can tell growth from a rewrite.
-            if is_last && self.file.version()? != self.version && self.checksum(range)? != checksum
+            if is_last && self.file.version()? != self.version && self.checksum(range)? != *checksum
             {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            Ok((piece, checksum))
+            Ok(piece)
         };
         reading().map_err(|e: io::Error| match e.kind() {
             io::ErrorKind::UnexpectedEof => Status::new(
@@ -92,6 +141,46 @@ impl Download {
             ),
             _ => io_status(&e, &self.path),
         })
+    }
+
+    /// Fails for the last `piece` of a damaged file, or for the first one of a part of it. `hasher`
+    /// has the earlier pieces. Blocks.
+    fn verify(
+        &self,
+        range: &Range<u64>,
+        at: u64,
+        piece: &[u8],
+        hasher: &mut Sha256,
+        now: Instant,
+    ) -> Result<(), Status> {
+        let Some(ContentCheck { expected, on_damage }) = &self.check else { return Ok(()) };
+        if *range == (0..self.size()) {
+            hasher.update(piece);
+            let is_last = at + piece.len() as u64 == range.end;
+            return if is_last && hasher.digest() != expected.digest {
+                Err(on_damage())
+            } else {
+                Ok(())
+            };
+        }
+        if at != range.start {
+            return Ok(());
+        }
+
+        // Concurrent ranges wait here for one check.
+        let mut verified = expected.verified.lock();
+        let is_recent = |(version, time)| version == self.version && now < time + CHECK_LASTS;
+        if verified.is_some_and(is_recent) {
+            return Ok(());
+        }
+        for start in (0..self.size()).step_by(PIECE as usize) {
+            hasher.update(&self.piece(start, self.size()).map_err(|_| on_damage())?);
+        }
+        if hasher.digest() != expected.digest {
+            return Err(on_damage());
+        }
+        *verified = Some((self.version, now));
+        Ok(())
     }
 
     fn checksum(&self, range: &Range<u64>) -> io::Result<u32> {

@@ -427,6 +427,7 @@ impl ShareServer {
             };
             let file = file.map_err(unreadable)?;
             Ok(Download {
+                check: None,
                 version: file.version().map_err(unreadable)?,
                 file,
                 path,

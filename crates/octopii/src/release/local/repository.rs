@@ -76,8 +76,10 @@ impl VersionRepository {
     }
 
     pub(super) fn create_empty(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, ReleaseDiskError> {
-        let missing: Vec<_> =
-            path.ancestors().take_while(|dir| !dir.is_empty() && vfs.metadata(dir).is_err()).collect();
+        let missing: Vec<_> = path
+            .ancestors()
+            .take_while(|dir| !dir.is_empty() && vfs.metadata(dir).is_err())
+            .collect();
         let open_up = |dir: &&Path| vfs.open_dir(dir)?.set_attributes(Path::new(""), 0o755, None);
         create_dir_all_durable(&**vfs, path)
             .and_then(|()| missing.iter().try_for_each(open_up))

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use octopii_raft::ConsensusError;
 use octopii_raft::internal::releases::{Change, VersionOrigin, check_name};
+use octopii_raft::{Consensus, ConsensusError};
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::Right;
 
@@ -15,7 +15,7 @@ use crate::release::exchange::transfers::label;
 use crate::release::local::manifest::VerifyDepth;
 use crate::release::local::repository::VersionRepository;
 use crate::release::protocol::{
-    CHANGE, Demand, EXAMINE, FullView, READ, ROOM, Read, UPDATE, VIEW, View, WORK, Work,
+    ARCHIVE, CHANGE, Demand, EXAMINE, FullView, READ, ROOM, Read, UPDATE, VIEW, View, WORK, Work,
 };
 use crate::release::requests::READ_WAIT;
 use crate::service::builtins::BuiltinRouter;
@@ -38,7 +38,7 @@ impl ReleaseReplicator {
                 Right::Connect,
                 self,
                 async |replicator, context, (name, change): (String, Change)| {
-                    let change = admit(&context, &name, change)?;
+                    let change = admit(&context, &replicator.consensus, &name, change)?;
                     replicator.consensus.change_release(&name, change).await.map_err(|error| {
                         match error {
                             // The usual message blames a state machine, which the user of releases
@@ -53,7 +53,7 @@ impl ReleaseReplicator {
             );
         }
         router.add(ROOM, Right::Connect, self, async |replicator, context, demand: Demand| {
-            require_publisher(&context, &demand.name)?;
+            require_publisher(&context, &replicator.consensus, &demand.name)?;
             match demand.is_for_voters {
                 true => Ok(replicator.shortages_of_voters(&demand).await),
                 false => replicator.own_shortage(&demand).await.map(Vec::from_iter),
@@ -66,11 +66,25 @@ impl ReleaseReplicator {
                 Arc::clone(&replicator).work(context, name, version, work).boxed()
             },
         );
+        let replicator = Arc::clone(self);
+        router.require(ARCHIVE, Right::Unlimited).register_server_stream(
+            ARCHIVE,
+            move |context: Context, request| {
+                let replicator = Arc::clone(&replicator);
+                async move {
+                    require_administrator(&context, Some(&replicator.consensus))?;
+                    replicator.archive(request).await
+                }
+            },
+        );
     }
 
     /// Returns the part of a view that the caller can read.
     async fn view_for(&self, context: &Context, read: Read) -> Result<View, Status> {
-        read.name.iter().try_for_each(|name| context.rights.check_release(name, false))?;
+        match &read.name {
+            Some(name) => context.rights.check_release(name, false)?,
+            None => context.rights.check_release_list()?,
+        }
         let mut view = self.view(read).await.map_err(|status| explain(&self.consensus, status))?;
         let can_read = |name: &str| context.rights.check_release(name, false).is_ok();
         view.stored.records.retain(|record| can_read(&record.name));
@@ -119,7 +133,7 @@ impl ReleaseReplicator {
     ) -> Result<TransferCallResponses, Status> {
         match work {
             Work::Send(_) => context.rights.check_release(&name, false)?,
-            Work::Upload | Work::Verify => require_publisher(&context, &name)?,
+            Work::Upload | Work::Verify => require_publisher(&context, &self.consensus, &name)?,
         }
         let node = self.consensus.node_id();
         let (_, mut record) = self.read(&name).await?;
@@ -195,7 +209,12 @@ impl ReleaseReplicator {
 }
 
 /// Returns the change that a caller can make.
-fn admit(context: &Context, name: &str, mut change: Change) -> Result<Change, Status> {
+fn admit(
+    context: &Context,
+    consensus: &Consensus,
+    name: &str,
+    mut change: Change,
+) -> Result<Change, Status> {
     if let Change::Begin { content, created } = change {
         change = Change::Publish {
             content,
@@ -220,16 +239,16 @@ fn admit(context: &Context, name: &str, mut change: Change) -> Result<Change, St
                 "only a member itself can report which release versions it stores",
             ));
         }
-        Change::Pin | Change::Waive(_) => require_administrator(context)?,
-        _ if name.is_empty() => require_administrator(context)?,
-        _ => require_publisher(context, name)?,
+        Change::Pin | Change::Waive(_) => require_administrator(context, Some(consensus))?,
+        _ if name.is_empty() => require_administrator(context, Some(consensus))?,
+        _ => require_publisher(context, consensus, name)?,
     }
     Ok(change)
 }
 
 /// Followers run what a release contains, so the right to write keys does not include this one.
-fn require_publisher(context: &Context, name: &str) -> Result<(), Status> {
-    if context.peer.role.may_administer() || context.rights.publishes(name) {
+fn require_publisher(context: &Context, consensus: &Consensus, name: &str) -> Result<(), Status> {
+    if require_administrator(context, Some(consensus)).is_ok() || context.rights.publishes(name) {
         return Ok(());
     }
     let message = format!(

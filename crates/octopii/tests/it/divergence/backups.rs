@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use octopii::internal::{BackupMark, restored_mark};
 use octopii::metrics::EventKind;
-use octopii::raft::{Recovery, restore};
+use octopii::raft::{Recovery, RestoreError, RestoreOptions, restore, restore_with};
 use octopii::{Config, testing};
 use octopii_testkit::{eventually, simulated};
 use tokio::time::sleep;
 
 use super::fixture::Program::{New, Old};
 use super::fixture::{
-    DivergingCluster, Storage, ann, has_event, has_event_with, is_diverged, try_start,
+    DivergingCluster, Storage, ann, forced, has_event, has_event_with, is_diverged, try_start,
     until_diverged,
 };
 use crate::fixture::lead;
@@ -20,11 +20,16 @@ use crate::fixture::lead;
 async fn backup_of_a_diverged_state_says_so_until_its_restore() {
     let cluster = DivergingCluster::with_diverged_third(Storage::Disk).await;
     for (at, is_diverged) in [(0, false), (2, true)] {
-        assert_eq!(cluster.nodes[at].backup().await.unwrap().is_diverged(), is_diverged);
-        assert_eq!(cluster.operator(&[at]).backup().await.unwrap().is_diverged(), is_diverged);
+        let (node, operator) = (&cluster.nodes[at], cluster.operator(&[at]));
+        assert_eq!(node.backup().await.is_err(), is_diverged);
+        assert_eq!(operator.backup().await.is_err(), is_diverged);
+        assert_eq!(node.backup_with(forced()).await.unwrap().is_diverged(), is_diverged);
+        assert_eq!(operator.backup_with(forced()).await.unwrap().is_diverged(), is_diverged);
 
-        let dir = tempfile::tempdir().unwrap();
-        restore(dir.path(), &mut &cluster.backup_through(&[at]).await[..]).unwrap();
+        let (dir, backup) = (tempfile::tempdir().unwrap(), cluster.backup_through(&[at]).await);
+        let restored = restore(dir.path(), &mut &backup[..]);
+        assert_eq!(matches!(restored, Err(RestoreError::Doubtful)), is_diverged);
+        restore_with(dir.path(), &mut &backup[..], &RestoreOptions::default().force()).unwrap();
         let mark = if is_diverged { BackupMark::Diverged } else { BackupMark::Unmarked };
         assert_eq!(restored_mark(dir.path()).unwrap(), Some(mark));
     }
@@ -41,7 +46,7 @@ async fn backup_without_a_quorum_does_not_blame_the_network() {
     cluster.nodes[0].shutdown().await;
     cluster.nodes[1].shutdown().await;
     let client = cluster.operator_with(&[2], Duration::from_secs(3));
-    let error = client.backup().await.map(drop).unwrap_err();
+    let error = client.backup_with(forced()).await.map(drop).unwrap_err();
     assert!(error.message.contains("quorum"), "{error}");
 }
 
@@ -52,16 +57,18 @@ async fn restore_and_recovery_know_of_a_dispute() {
     sleep(Duration::from_secs(2)).await;
     let backup = cluster.backup_through(&[1]).await;
     let dir = tempfile::tempdir().unwrap();
-    restore(dir.path(), &mut &backup[..]).unwrap();
+    assert!(matches!(restore(dir.path(), &mut &backup[..]), Err(RestoreError::Doubtful)));
+    restore_with(dir.path(), &mut &backup[..], &RestoreOptions::default().force()).unwrap();
     assert_eq!(restored_mark(dir.path()).unwrap(), Some(BackupMark::Disputed));
     assert_eq!(cluster.ann_in_backup(&backup).await, "present");
 
     for node in &cluster.nodes {
         node.shutdown().await;
     }
-    let recovery = Recovery::open(&cluster.configs[1].data_dir).unwrap();
+    let mut recovery = Recovery::open(&cluster.configs[1].data_dir).unwrap();
     assert!(recovery.survivor().is_disputed);
-    recovery.commit().unwrap();
+    assert!(matches!(recovery.check(), Err(RestoreError::Doubtful)));
+    recovery.force().commit().unwrap();
     cluster.restart(1, Old).await;
     assert!(!cluster.state_file(1, "disputed").exists());
 }
@@ -80,7 +87,7 @@ async fn diverged_survivor_can_be_recovered() {
     assert!(!Recovery::open(&cluster.configs[1].data_dir).unwrap().survivor().is_diverged);
     let recovery = Recovery::open(&cluster.configs[0].data_dir).unwrap();
     assert!(recovery.survivor().is_diverged);
-    recovery.commit().unwrap();
+    recovery.force().commit().unwrap();
     cluster.restart(0, New).await;
     assert_eq!(ann(&cluster.nodes[0]).await, "absent");
     assert!(has_event_with(&cluster.nodes[0], "a recovery has made its state that of the cluster"));
@@ -98,7 +105,7 @@ async fn only_voter_stays_diverged_until_a_recovery() {
     assert!(is_diverged(&cluster.nodes[0]).await);
 
     cluster.nodes[0].shutdown().await;
-    Recovery::open(&cluster.configs[0].data_dir).unwrap().commit().unwrap();
+    Recovery::open(&cluster.configs[0].data_dir).unwrap().force().commit().unwrap();
     cluster.restart(0, New).await;
     assert_eq!(ann(&cluster.nodes[0]).await, "present");
 }
@@ -118,7 +125,7 @@ async fn restore_and_recovery_raise_no_alarm() {
         restore(&restored[0].data_dir, &mut &backup[..]).unwrap();
         grow_without_alarm(&restored[0], storage).await;
 
-        Recovery::open(&cluster.configs[0].data_dir).unwrap().commit().unwrap();
+        Recovery::open(&cluster.configs[0].data_dir).unwrap().force().commit().unwrap();
         grow_without_alarm(&cluster.configs[0], storage).await;
     }
 }

@@ -5,46 +5,38 @@ use std::time::Duration;
 use octopii::internal::Verdict;
 use octopii::metrics::EventKind;
 use octopii::testing;
-use octopii_testkit::{eventually, simulated};
+use octopii_testkit::{DEADLINE, eventually, simulated};
 use tokio::time::sleep;
 
-use super::fixture::Program::{self, New, Old};
+use super::fixture::Program::{New, Old};
 use super::fixture::{
-    DivergingCluster, Storage, ann, assert_refused, has_event, has_event_with, is_diverged,
-    try_start, until_diverged,
+    DivergingCluster, Storage, ann, assert_refused, has_event, has_event_with, try_start,
+    until_diverged,
 };
 use crate::fixture::lead;
 
 impl DivergingCluster {
-    /// Starts three members. The third one has restarted, and has refused a snapshot from the first
-    /// one. The second one is cut off.
-    async fn with_refused_snapshot(storage: Storage, programs: [Program; 3]) -> Self {
-        let mut cluster = Self::start(storage, &programs, 0).await;
-        // No majority may compare, so the third member stops as soon as it has skipped the command.
+    /// Starts three members. The third one has stopped in a dispute, and needs a snapshot.
+    async fn with_third_in_a_dispute(storage: Storage) -> Self {
+        let cluster = Self::start(storage, &[New, New, Old], 0).await;
         testing::partition([&cluster.nodes[1]], [&cluster.nodes[0], &cluster.nodes[2]]);
         cluster.nodes[0].propose("-ann").await.unwrap();
-        assert_eq!(ann(&cluster.nodes[2]).await, "present");
+        eventually("the marker", async || cluster.state_file(2, "disputed").exists()).await;
         cluster.nodes[2].shutdown().await;
         testing::heal(&cluster.nodes[..2]);
         cluster.purge_the_log().await;
-
-        testing::partition([&cluster.nodes[1]], [&cluster.nodes[0], &cluster.nodes[2]]);
-        // A running comparison can already have the answer of the second member.
-        sleep(Duration::from_secs(5)).await;
-        cluster.restart(2, programs[2]).await;
-        cluster.until_third_refuses().await;
         cluster
     }
 
     /// Starts three members, and stops the third one before the other two begin to differ. It will
-    /// need a snapshot. Only the first member is still running.
-    async fn with_third_behind_a_dispute(third: Program) -> Self {
-        let cluster = Self::start(Storage::Disk, &[New, Old, third], 0).await;
+    /// need a snapshot.
+    async fn with_third_behind_a_dispute() -> Self {
+        let cluster = Self::start(Storage::Disk, &[New, Old, New], 0).await;
         assert_eq!(ann(&cluster.nodes[2]).await, "present");
         cluster.nodes[2].shutdown().await;
-        cluster.nodes[0].propose("-ann").await.unwrap();
         cluster.purge_the_log().await;
-        cluster.nodes[1].shutdown().await;
+        cluster.nodes[0].propose("-ann").await.unwrap();
+        sleep(Duration::from_secs(2)).await;
         cluster
     }
 
@@ -56,30 +48,27 @@ impl DivergingCluster {
         sleep(Duration::from_secs(5)).await;
     }
 
-    async fn until_third_refuses(&self) {
-        let third = &self.nodes[2];
-        eventually("the refusal", async || has_event_with(third, "refuses the snapshots")).await;
-    }
-
     async fn until_first_writes(&self) {
         eventually("a write", async || self.nodes[0].propose("+bob").await).await;
     }
 }
 
 #[simulated]
-async fn members_keep_answering_until_a_majority_decides() {
+async fn members_give_no_answers_until_a_majority_decides() {
     let mut cluster = DivergingCluster::start(Storage::Disk, &[New, Old, Old], u64::MAX).await;
     cluster.nodes[2].shutdown().await;
     cluster.nodes[0].propose("-ann").await.unwrap();
     sleep(Duration::from_secs(3)).await;
-    for (node, expected) in cluster.nodes.iter().zip(["absent", "present"]) {
+    for node in &cluster.nodes[..2] {
         assert!(has_event(node, EventKind::Diverged));
-        assert_eq!(node.query(b"ann").await.unwrap(), expected);
+        assert!(node.query(b"ann").await.is_err() && node.query_stale(0, b"ann").await.is_err());
+        assert!(node.propose("+bob").await.is_err() && node.backup().await.is_err());
+        assert!(node.check_ready(DEADLINE).await.is_err());
     }
 
     cluster.restart(2, New).await;
     until_diverged(&cluster.nodes[1]).await;
-    assert!(!is_diverged(&cluster.nodes[0]).await);
+    assert_eq!(ann(&cluster.nodes[0]).await, "absent");
 }
 
 #[simulated]
@@ -166,47 +155,17 @@ async fn diverged_voter_decides_no_dispute() {
     let mut cluster = DivergingCluster::with_diverged_third(Storage::Disk).await;
     cluster.restart(0, Old).await;
     sleep(Duration::from_secs(10)).await;
-    assert_eq!(ann(&cluster.nodes[0]).await, "present");
+    assert!(cluster.nodes[0].query(b"ann").await.is_err());
     assert!(cluster.state_file(0, "disputed").exists());
 }
 
-/// With a copy of the leader's state, the third member would outvote the second one.
-#[simulated]
-async fn member_that_differs_keeps_its_state_until_the_leader_is_outvoted() {
-    for storage in [Storage::Disk, Storage::Memory] {
-        let cluster = DivergingCluster::with_refused_snapshot(storage, [New, Old, Old]).await;
-        testing::heal(&cluster.nodes);
-        until_diverged(&cluster.nodes[0]).await;
-        for node in &cluster.nodes[1..] {
-            assert_eq!(ann(node).await, "present");
-        }
-    }
-}
-
-/// After their restarts, the two can no longer compare themselves.
-#[simulated]
-async fn member_that_differs_keeps_its_state_across_restarts() {
-    let mut cluster = DivergingCluster::with_refused_snapshot(Storage::Disk, [New, Old, Old]).await;
-    sleep(Duration::from_secs(5)).await;
-    cluster.nodes[1].shutdown().await;
-    cluster.nodes[2].shutdown().await;
-    cluster.restart(0, New).await;
-    cluster.restart(2, Old).await;
-    cluster.until_third_refuses().await;
-
-    cluster.restart(1, Old).await;
-    sleep(Duration::from_secs(60)).await;
-    assert!(!is_diverged(&cluster.nodes[1]).await);
-    assert_eq!(ann(&cluster.nodes[1]).await, "present");
-}
-
-/// After its restart, the second member cannot compare itself with the third one.
 #[simulated]
 async fn member_that_differs_saves_its_state_once_a_majority_confirms_the_leader() {
-    let mut cluster =
-        DivergingCluster::with_refused_snapshot(Storage::Memory, [New, New, Old]).await;
+    let mut cluster = DivergingCluster::with_third_in_a_dispute(Storage::Memory).await;
+    // After their restarts, the others can no longer outvote the third member.
+    cluster.restart(0, New).await;
     cluster.restart(1, New).await;
-    testing::heal(&cluster.nodes);
+    cluster.restart(2, Old).await;
     assert_eq!(ann(&cluster.nodes[2]).await, "absent");
     assert_eq!(cluster.ann_in_saved_state(2).await, "present");
 }
@@ -214,9 +173,7 @@ async fn member_that_differs_saves_its_state_once_a_majority_confirms_the_leader
 /// The leader has joined while the third member was down, so that member cannot call it.
 #[simulated]
 async fn member_that_differs_saves_its_state_before_it_copies_an_unknown_leader() {
-    let mut cluster = DivergingCluster::with_refused_snapshot(Storage::Disk, [New, New, Old]).await;
-    eventually("the marker", async || cluster.state_file(2, "disputed").exists()).await;
-    cluster.nodes[2].shutdown().await;
+    let mut cluster = DivergingCluster::with_third_in_a_dispute(Storage::Disk).await;
     // After their restarts, the others can no longer outvote the third member.
     cluster.restart(0, New).await;
     cluster.restart(1, New).await;
@@ -236,78 +193,23 @@ async fn member_that_differs_saves_its_state_before_it_copies_an_unknown_leader(
     assert_eq!(cluster.ann_in_saved_state(2).await, "present");
 }
 
-/// Each attempt sends this state in full, because a state in memory has only one segment.
+/// A copy would count as a vote for the state of whichever member happens to lead.
 #[simulated]
-async fn leader_pauses_after_a_refused_snapshot() {
-    let cluster = DivergingCluster::with_refused_snapshot(Storage::Memory, [New, Old, Old]).await;
-    let sent = async || cluster.nodes[0].metrics().await.transfers.sent.completed;
-    let before = sent().await;
-    sleep(Duration::from_secs(70)).await;
-    let attempts = sent().await - before;
-    assert!((1..=4).contains(&attempts), "{attempts} attempts");
-}
+async fn only_an_ordered_repair_copies_a_disputed_state() {
+    let mut cluster = DivergingCluster::with_third_behind_a_dispute().await;
+    cluster.nodes[0].shutdown().await;
+    cluster.restart(2, New).await;
+    sleep(Duration::from_secs(20)).await;
+    assert!(cluster.nodes[2].query(b"ann").await.is_err());
 
-#[simulated]
-async fn member_that_has_refused_a_snapshot_catches_up_after_its_repair() {
-    let mut cluster = DivergingCluster::with_refused_snapshot(Storage::Disk, [New, Old, Old]).await;
+    // The operator chooses the first member.
     cluster.nodes[1].shutdown().await;
+    cluster.restart(0, New).await;
+    sleep(Duration::from_secs(5)).await;
     std::fs::write(cluster.state_file(2, "repair"), "").unwrap();
     cluster.restart(2, New).await;
     assert!(has_event_with(&cluster.nodes[2], "will count as a vote for that state"));
     cluster.until_first_writes().await;
-    assert_eq!(ann(&cluster.nodes[2]).await, "absent");
-}
-
-/// The third member has never learnt that it differs.
-#[simulated]
-async fn member_that_cannot_compare_saves_its_state_before_it_copies_a_disputed_one() {
-    let mut cluster = DivergingCluster::with_third_behind_a_dispute(Old).await;
-    cluster.restart(0, New).await;
-    cluster.restart(2, Old).await;
-    cluster.until_first_writes().await;
-    assert!(has_event_with(&cluster.nodes[2], "too far behind to compare itself"));
-    assert_eq!(cluster.ann_in_saved_state(2).await, "present");
-}
-
-/// An earlier backup could take the disk space that the snapshot needs.
-#[simulated]
-async fn member_that_cannot_compare_saves_its_state_only_after_the_last_segment() {
-    let mut cluster = DivergingCluster::with_third_behind_a_dispute(Old).await;
-    cluster.configs[0].raft.snapshot_rate = 100;
-    cluster.restart(0, New).await;
-    cluster.restart(2, Old).await;
-    let third = &cluster.nodes[2];
-    eventually("the warning", async || has_event_with(third, "too far behind to compare")).await;
-    sleep(Duration::from_secs(1)).await;
-    assert!(cluster.saved_states(2).is_empty());
-
-    cluster.until_first_writes().await;
-    assert_eq!(cluster.ann_in_saved_state(2).await, "present");
-}
-
-#[simulated]
-async fn member_that_cannot_compare_catches_up_although_its_backup_fails() {
-    let mut cluster = DivergingCluster::with_third_behind_a_dispute(Old).await;
-    cluster.nodes[0].shutdown().await;
-    cluster.restart(2, Old).await;
-    // The backup cannot create its temporary file.
-    std::fs::create_dir(cluster.state_file(2, "diverged.tmp")).unwrap();
-
-    cluster.restart(0, New).await;
-    cluster.until_first_writes().await;
-    assert!(has_event_with(&cluster.nodes[2], "too far behind to compare itself"));
-    assert_eq!(ann(&cluster.nodes[2]).await, "absent");
-    assert!(cluster.saved_states(2).is_empty());
-}
-
-/// The third member was behind before the difference arose.
-#[simulated]
-async fn two_good_voters_regain_their_quorum_in_a_dispute() {
-    let mut cluster = DivergingCluster::with_third_behind_a_dispute(New).await;
-    assert!(cluster.state_file(0, "disputed").exists());
-    cluster.restart(2, New).await;
-    cluster.until_first_writes().await;
-    assert!(has_event_with(&cluster.nodes[0], "so it receives a snapshot"));
     assert_eq!(ann(&cluster.nodes[2]).await, "absent");
 }
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use octopii::identity::{PeerRole, local_authority};
 use octopii::metrics::{EventKind, NotReady};
 use octopii::raft::{
-    ConsensusError, DiskStateMachine, MachineError, Rejected, SnapshotSource, StateMachine,
-    StateView, StateWriter, restore,
+    BackupOptions, ConsensusError, DiskStateMachine, MachineError, Rejected, RestoreOptions,
+    SnapshotSource, StateMachine, StateView, StateWriter, restore_with,
 };
 use octopii::testing::{self, Configs};
 use octopii::vfs::RealVfs;
@@ -172,7 +172,8 @@ impl DivergingCluster {
 
     pub(super) async fn ann_in_backup(&self, mut backup: &[u8]) -> Bytes {
         let configs = testing::configs(1);
-        restore(&configs[0].data_dir, &mut backup).unwrap();
+        restore_with(&configs[0].data_dir, &mut backup, &RestoreOptions::default().force())
+            .unwrap();
         let node = try_start(&configs[0], self.storage, New).await.unwrap();
         let answer = ann(&node).await;
         node.shutdown().await;
@@ -192,13 +193,17 @@ impl DivergingCluster {
     }
 
     pub(super) async fn backup_through(&self, positions: &[usize]) -> Vec<u8> {
-        let mut backup = self.operator(positions).backup().await.unwrap();
+        let mut backup = self.operator(positions).backup_with(forced()).await.unwrap();
         let mut bytes = Vec::new();
         while let Some(part) = backup.next().await.unwrap() {
             bytes.extend(part);
         }
         bytes
     }
+}
+
+pub(super) fn forced() -> BackupOptions {
+    BackupOptions::default().force()
 }
 
 pub(super) async fn ann(node: &OctopiiNode) -> Bytes {

@@ -213,16 +213,21 @@ async fn failed_rollout_is_taken_back_by_itself() {
 }
 
 #[simulated]
-async fn undo_ends_the_hook_of_a_rollout_and_use_overrides_a_halt() {
+async fn only_an_interrupt_ends_the_hook_of_a_rollout_and_use_overrides_a_halt() {
     run(1, async |world| {
         let hooks = Hooks::default();
         let rollout = async |first| {
             let version = roll_out(world, "hanging", batches(1)).await;
             eventually("the hook", async || hooks.runs("hanging") == [0]).await;
             assert_eq!(world.releases.undo("site").await, Ok(first));
-            assert_eq!(world.releases.wait("site", first, SOON).await, Ok(2));
+            let error = world.releases.wait("site", first, SOON).await.unwrap_err();
+            assert!(error.message.contains("is still running"), "{error}");
             let error = world.releases.wait("site", version, SOON).await.unwrap_err();
             assert!(error.message.contains("was cancelled"), "{error}");
+
+            roll_out(world, "hanging", batches(1)).await;
+            assert_eq!(world.releases.undo_and_interrupt("site").await, Ok(first));
+            assert_eq!(world.releases.wait("site", first, SOON).await, Ok(2));
 
             let version = roll_out(world, "refused by 1", batches(1)).await;
             world.releases.wait("site", version, SOON).await.unwrap_err();

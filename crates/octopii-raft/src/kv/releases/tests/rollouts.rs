@@ -183,11 +183,11 @@ fn undone_and_cancelled_rollouts_leave_the_head() {
         fleet.roll_out(Batch::Count(1), true);
         fleet.all_say(0..2, FollowerPhase::Ready);
         let cancel = Change::Cancel { ordered: fleet.store.record().ordered };
-        let revision = match state {
+        match state {
             RolloutState::Undone => fleet.say(0, FollowerPhase::Failed),
             _ => fleet.store.change("site", cancel.clone()).unwrap(),
         };
-        assert_eq!((fleet.rollout().state, fleet.ledger().interrupted), (state, revision));
+        assert_eq!((fleet.rollout().state, fleet.ledger().interrupted), (state, 0));
         let after = fleet.store.record();
         assert_eq!(
             (after.head, after.previous, after.moved),

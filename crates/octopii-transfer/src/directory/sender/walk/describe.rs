@@ -84,7 +84,7 @@ impl SourceWalk {
     fn mode_of_file(&mut self, path: &Path, file: &Status) -> io::Result<u16> {
         let plain = (file.attributes.mode & 0o1777) as u16;
         let moves = self.levels.last().map(|level| level.moves).unwrap_or_default();
-        // A mount changes no ctime.
+        // The mount of a single file changes no ctime.
         let is_on_first_disk = self.levels[0].attributes.id.0 == file.attributes.id.0;
         let changes = self.hidden_changes.as_ref();
         if is_on_first_disk && changes.is_some_and(|changes| changes.rules_out_acl(file, moves)) {

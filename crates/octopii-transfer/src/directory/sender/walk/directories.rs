@@ -11,6 +11,7 @@ use super::hidden_changes::DirMoves;
 use super::{ListedEntry, SourceWalk, WalkLevel};
 use crate::directory::overlap::UNKNOWN;
 use crate::directory::protocol::ManifestEntry;
+use crate::plan::copy_links::CopyLinks;
 use crate::{EntryError, FailureReason, SourceError, TransferError};
 
 /// Maximum number of listings of a directory that changes during each of them.
@@ -21,7 +22,12 @@ impl SourceWalk {
     pub(super) fn enter(&mut self, path: &Path, status: &Status) -> io::Result<()> {
         let inode = self.inode(path, status)?;
         let mode = self.mode_of_copy(path, status)?;
-        let moves = DirMoves::of(status, self.levels.last().map(|parent| parent.moves));
+        let mut moves = DirMoves::of(status, self.levels.last().map(|parent| parent.moves));
+        // A mount moves no ctime, and neither does a change on the way to the target of a link.
+        let follows_links = matches!(self.plan.copy_links, CopyLinks::Unsafe | CopyLinks::All);
+        if follows_links || self.root.crosses_mount(path)? {
+            moves = moves.untraceable();
+        }
         let mut names = self.root.list(path)?;
         // On btrfs, a listing misses a file that a rename replaces meanwhile.
         let mut modified = status.attributes.modified;

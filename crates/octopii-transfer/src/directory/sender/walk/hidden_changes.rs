@@ -90,6 +90,12 @@ pub(super) struct DirMoves {
 }
 
 impl DirMoves {
+    /// Returns the moves of a directory that can be another one than before, without a new ctime
+    /// that the walk sees.
+    pub(super) fn untraceable(self) -> Self {
+        Self { possible: Some(clock::now()), ..self }
+    }
+
     /// `parent` is `None` for the root.
     pub(super) fn of(dir: &Status, parent: Option<Self>) -> Self {
         let parent = parent.unwrap_or_default();
