@@ -9,12 +9,13 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use octopii::identity::Identity;
 use octopii::internal::{temporary_config, transfer_options};
+use octopii::network::EndpointSettings;
 use octopii::network::client_bind_address;
 use octopii::release::Releases;
 use octopii::transfer::display_path;
 use octopii::{
-    Address, Advice, Client, Code, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode,
-    OctopiiRuntime, Settings,
+    Address, Advice, Client, Code, Config, HttpSettings, IdentitySource, NodeBuilder, NodeId,
+    OctopiiNode, OctopiiRuntime,
 };
 use octopii_http::internal::HttpPort;
 use octopii_http::{HttpError, HttpServer};
@@ -40,7 +41,7 @@ pub(crate) struct CommandContext {
     pub(crate) runtime: OctopiiRuntime,
     pub(crate) output: Output,
     /// For the clients and the temporary nodes.
-    pub(crate) settings: Settings,
+    pub(crate) endpoint: EndpointSettings,
     /// The symbolic links that the temporary nodes follow.
     pub(crate) links: LinkPolicy,
     pub(crate) http: Option<HttpServer>,
@@ -57,7 +58,7 @@ impl CommandContext {
         Self {
             runtime,
             output,
-            settings: Settings::default(),
+            endpoint: EndpointSettings::default(),
             links: LinkPolicy::Checked,
             http: None,
             early_port: None,
@@ -76,8 +77,9 @@ impl CommandContext {
         timeout: Duration,
     ) -> Result<Client, Failure> {
         let own = self.identity_for(nodes, file, None)?;
-        let client = Client::with_settings(&self.runtime, &own, nodes, timeout, &self.settings)
-            .map_err(Failure::failed)?;
+        let client =
+            Client::with_config(&self.runtime, &own, nodes, timeout, &self.client_config())
+                .map_err(Failure::failed)?;
         self.clients.push(client.clone());
         Ok(client)
     }
@@ -104,8 +106,9 @@ impl CommandContext {
             return Ok(false);
         }
         let own = identity::load(None, None)?;
-        let client = Client::with_settings(&self.runtime, &own, nodes, HANDSHAKE, &self.settings)
-            .map_err(Failure::failed)?;
+        let client =
+            Client::with_config(&self.runtime, &own, nodes, HANDSHAKE, &self.client_config())
+                .map_err(Failure::failed)?;
         Ok(self.runtime.block_on(async {
             let mut answers: FuturesUnordered<_> =
                 nodes.iter().map(|it| client.status_of(it)).collect();
@@ -164,13 +167,13 @@ impl CommandContext {
         let mut config = temporary_config(dir.path(), bind, own);
         config.identity = source.unwrap_or(config.identity);
         config.transfer.min_free_space = min_free_space;
+        config.endpoint = self.endpoint.clone();
         self.dirs.push(dir);
-        Ok(self
-            .links
-            .restrict(OctopiiNode::builder(config))
-            .settings(self.settings.clone())
-            .temporary_data_dir()
-            .defer_sweeps())
+        Ok(self.links.restrict(OctopiiNode::builder(config)).temporary_data_dir().defer_sweeps())
+    }
+
+    fn client_config(&self) -> Config {
+        Config { endpoint: self.endpoint.clone(), ..Config::default() }
     }
 
     pub(crate) async fn start(&mut self, builder: NodeBuilder) -> Result<OctopiiNode, Failure> {

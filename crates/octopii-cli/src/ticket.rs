@@ -179,7 +179,6 @@ impl PairingPlan {
     /// Connects to the issuer of the ticket. Without a ticket, issues and prints one.
     pub(crate) async fn pair(&self, cx: &mut CommandContext) -> Result<Pairing, Failure> {
         let runtime = &cx.runtime;
-        let options = self.options.clone();
         let advertised = match &self.advertise {
             Some(address) => resolve(address).await?,
             None => Vec::new(),
@@ -187,23 +186,20 @@ impl PairingPlan {
 
         // The side that prints the ticket dials nothing, so there the choice of TCP means to listen
         // on it.
-        cx.settings.endpoint.tcp |=
-            self.ticket.is_none() && cx.settings.endpoint.transport == Transport::Tcp;
+        cx.endpoint.tcp |= self.ticket.is_none() && cx.endpoint.transport == Transport::Tcp;
+        let options = PairingOptions {
+            advertised: advertised.clone(),
+            endpoint: cx.endpoint.clone(),
+            ..self.options.clone()
+        };
         let pairing = match &self.ticket {
             Some(ticket) => {
-                Pairing::join_on(runtime, ticket, options, &cx.settings, cx.links.vfs())
+                Pairing::join_on(runtime, ticket, options, cx.links.vfs()).boxed_local()
+            }
+            None => {
+                Pairing::issue_for(self.lifetime, runtime, self.permits, options, cx.links.vfs())
                     .boxed_local()
             }
-            None => Pairing::issue_for(
-                self.lifetime,
-                runtime,
-                self.permits,
-                options,
-                &advertised,
-                &cx.settings,
-                cx.links.vfs(),
-            )
-            .boxed_local(),
         };
         let pairing = pairing.await.map_err(failure)?;
         pairing.node().transfer_service().defer_sweeps();
@@ -237,7 +233,7 @@ impl PairingPlan {
             (true, None) => "until you stop this command",
             (false, _) => "once",
         };
-        let kinds = if cx.settings.endpoint.tcp { "UDP or TCP" } else { "UDP" };
+        let kinds = if cx.endpoint.tcp { "UDP or TCP" } else { "UDP" };
 
         cx.output.quiet(false).result(
             format_args!(

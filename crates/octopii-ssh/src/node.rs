@@ -12,7 +12,7 @@ use octopii::identity::Identity;
 use octopii::internal::{RefusingPolicy, temporary_config};
 use octopii::network::{Limits, Transport, Tunnels};
 use octopii::transfer::INBOX;
-use octopii::{NodeBuilder, OctopiiNode, OctopiiRuntime, Settings};
+use octopii::{NodeBuilder, OctopiiNode, OctopiiRuntime};
 use tempfile::TempDir;
 
 use super::error::Error;
@@ -90,16 +90,15 @@ pub(super) async fn start(
     // go now, and a killed process leaves nothing behind.
     let needs_dir = config.transfer.state_dir.is_none();
 
-    let mut settings = Settings::default();
     // The ssh connection is the only fallback, so no host opens a further port by default.
-    settings.endpoint.transport = if is_tcp { Transport::Tcp } else { Transport::Udp };
-    settings.endpoint.tcp = is_tcp && listens;
+    config.endpoint.transport = if is_tcp { Transport::Tcp } else { Transport::Udp };
+    config.endpoint.tcp = is_tcp && listens;
     // A connection must survive until it has moved from UDP into the tunnel.
-    settings.endpoint.idle_timeout = Some(silence);
-    settings.endpoint.connect_timeout = listens.then_some(RELAY_TIMEOUT);
+    config.endpoint.idle_timeout = Some(silence);
+    config.endpoint.connect_timeout = listens.then_some(RELAY_TIMEOUT);
 
     let builder = machine.node_builder(config).map_err(Error::failed)?;
-    let builder = builder.settings(settings).tunnels(tunnels.clone());
+    let builder = builder.tunnels(tunnels.clone());
     let builder = builder.defer_sweeps().resume_by_destination();
     let builder = builder
         .receive(INBOX, RefusingPolicy(NOT_REQUESTED))

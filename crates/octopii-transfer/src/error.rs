@@ -183,7 +183,7 @@ pub enum TransferError {
     Unacceptable(Refusal),
     /// The quorum was decided before this transfer finished, and the sender has cancelled it. The
     /// earlier unfinished transfers already take the
-    /// [memory that they may use](crate::Transfer::set_max_unfinished_memory), or the open files
+    /// [memory that they may use](crate::TransferOptions::max_unfinished_memory), or the open files
     /// that the process can spare.
     ///
     /// The receiver has either the whole chunk or nothing.

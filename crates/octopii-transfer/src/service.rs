@@ -129,7 +129,7 @@ impl Transfer {
             accepting,
             _sweeping: AbortOnDropHandle::new(executor.spawn(sweeper.run())),
             background: Mutex::default(),
-            unfinished: UnfinishedTransfers::default(),
+            unfinished: UnfinishedTransfers::new(shared.options.max_unfinished_memory),
         };
         Ok(Self { service: Arc::new(service) })
     }

@@ -41,6 +41,17 @@ pub struct TransferOptions {
     ///
     /// A chunk counts until [`received`](crate::ReceivePolicy::received) has returned.
     pub max_memory: u64,
+    /// Maximum memory that the transfers to one peer can hold after their
+    /// [quorum](crate::TransferPlan::quorum) was decided, in bytes. Default: 256 MiB.
+    ///
+    /// A chunk from memory counts with its size plus 16 KiB. Files do not count, and one chunk of
+    /// any size can always continue. Beyond the limit, the call cancels the transfer to that peer,
+    /// and reports [`ReplicaBehind`](crate::TransferError::ReplicaBehind). A transfer that a call has reported as
+    /// [`Unfinished`](crate::TransferError::Unfinished) is never cancelled to make room.
+    ///
+    /// Files fail in the same way if a peer is more than 16 of them behind, and the process comes
+    /// close to its limit of open files.
+    pub max_unfinished_memory: u64,
     /// Minimum free space on the file system of a destination, in bytes. Offers that would leave
     /// less are refused, so that transfers never starve the write-ahead log. Default: 64 MiB.
     pub min_free_space: u64,
@@ -87,6 +98,7 @@ impl Default for TransferOptions {
         Self {
             max_incoming: 32,
             max_memory: 256 << 20,
+            max_unfinished_memory: 256 << 20,
             min_free_space: 64 << 20,
             max_sparse_size: 16 << 40,
             idle_timeout: Duration::from_secs(30),

@@ -35,7 +35,7 @@ pub use self::member_connections::deny_if_revoked;
 use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::service::QUERY;
 use crate::service::renewals::LeaseRenewalBatcher;
-use crate::{OctopiiRuntime, Settings, method_classes};
+use crate::{Config, OctopiiRuntime, method_classes};
 
 /// Longest delay of [`Client::close`] by waiters that leave the queue of a lock.
 const CLOSE_DELAY: Duration = Duration::from_secs(1);
@@ -148,27 +148,27 @@ impl Client {
         nodes: impl IntoIterator<Item = impl Into<Address>>,
         timeout: Duration,
     ) -> Result<Self, BindError> {
-        Self::with_settings(runtime, identity, nodes, timeout, &Settings::default())
+        Self::with_config(runtime, identity, nodes, timeout, &Config::default())
     }
 
-    /// Creates a client like [`new`](Self::new), with [`Settings::client`], [`Settings::endpoint`]
-    /// and [`Settings::watches`].
-    pub fn with_settings(
+    /// Creates a client like [`new`](Self::new), with [`Config::client`], [`Config::endpoint`]
+    /// and [`Config::watches`].
+    pub fn with_config(
         runtime: &OctopiiRuntime,
         identity: &Identity,
         nodes: impl IntoIterator<Item = impl Into<Address>>,
         timeout: Duration,
-        settings: &Settings,
+        config: &Config,
     ) -> Result<Self, BindError> {
         identity.check_as_client()?;
         let nodes: Vec<Address> = nodes.into_iter().map(Into::into).collect();
         let options =
             EndpointOptions { bind: client_bind_address(&nodes), ..EndpointOptions::default() };
-        let options = settings.endpoint.apply(options).map_err(|error| error.into_bind_error())?;
+        let options = config.endpoint.apply(options).map_err(|error| error.into_bind_error())?;
         let endpoint = Endpoint::bind(runtime.executor(), identity, options)?;
-        settings.endpoint.select_paths(&endpoint);
+        config.endpoint.select_paths(&endpoint);
         endpoint.allow_temporary_ports();
-        let client = Self::on_endpoint(endpoint, nodes, timeout, settings);
+        let client = Self::on_endpoint(endpoint, nodes, timeout, config);
         client.rpc.keep_alive(runtime.clone());
         Ok(Self { _runtime: Some(runtime.clone()), ..client })
     }
@@ -179,9 +179,9 @@ impl Client {
         endpoint: Endpoint,
         nodes: Vec<Address>,
         timeout: Duration,
-        settings: &Settings,
+        config: &Config,
     ) -> Self {
-        let rpc = method_classes::rpc_client(&endpoint, &settings.client);
+        let rpc = method_classes::rpc_client(&endpoint, &config.client);
         let proposer = Proposer::new(rand::random());
         Self {
             endpoint,
@@ -198,7 +198,7 @@ impl Client {
             renewals: Arc::default(),
             closing: watch::Sender::new(()),
             is_closed: watch::Sender::new(false),
-            feed: Arc::new(Feed::new(settings.watches.buffer)),
+            feed: Arc::new(Feed::new(config.watches.buffer)),
             transfers: Arc::default(),
             hold: Duration::ZERO,
             is_own_node: false,

@@ -14,22 +14,23 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii_raft::RaftConfig;
-use octopii_rpc::{MessengerOptions, ServerOptions};
+use octopii_rpc::{ClientOptions, MessengerOptions, ServerOptions};
 use octopii_transfer::{Existing, TransferOptions};
 use octopii_transport::{
     Address, EndpointOptions, Identity, JoinToken, Limits, NameRules, NodeId, Profile,
 };
 
 pub use self::settings::{
-    EndpointSettings, HttpSettings, ReleaseSettings, Settings, TransferSettings, WalSettings,
-    WatchSettings,
+    EndpointSettings, HttpSettings, ReleaseSettings, WalSettings, WatchSettings,
 };
 #[cfg(feature = "fuzzing")]
 pub use self::value::parse_values;
 pub use self::value::{expand_home, parse_duration, parse_list, parse_size};
 
 /// Configuration of a node. Create it with [`Config::new`] and change its fields, or load it with
-/// [`Config::load`]. The node validates it at start. Further settings are in [`Settings`].
+/// [`Config::load`]. The node validates it at start.
+///
+/// Later releases add fields, so end a literal with `..Config::new(dir)`.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Directory for all data of the node: identity, log, snapshots, inbox and lock. Every node
@@ -89,6 +90,30 @@ pub struct Config {
     pub messages: MessengerOptions,
     /// Limits of the RPC server.
     pub rpc: ServerOptions,
+    /// Address at which the other members reach this node, such as a host name or a forwarded port.
+    /// The node joins or forms its cluster with it. If the membership contains another address, the
+    /// node moves itself.
+    ///
+    /// Default: the address in [`members`](Self::members), or the IP address that
+    /// a joining node calls from.
+    pub advertise: Option<Address>,
+    /// Whether the node must never form a cluster, even with
+    /// [`members`](Self::members). Without a join token, it then does not start on
+    /// a new data directory. Set it in a service, once the cluster exists. Default: false.
+    pub no_form: bool,
+    /// Limits and retry policy of [`OctopiiNode::rpc`](crate::OctopiiNode::rpc). Consensus does not
+    /// use them.
+    pub client: ClientOptions,
+    /// Datagram size, congestion control and timeouts of connections.
+    pub endpoint: EndpointSettings,
+    /// Sizes of the write-ahead log.
+    pub wal: WalSettings,
+    /// The HTTP port. The node does not open it: give these settings to the crate `octopii-http`.
+    pub http: HttpSettings,
+    /// Limits of the watches of the key-value store.
+    pub watches: WatchSettings,
+    /// Where a member keeps releases.
+    pub releases: ReleaseSettings,
 }
 
 /// Source of a node's certificate.
@@ -130,7 +155,7 @@ pub struct ExternalIdentity {
     pub names: NameRules,
 }
 
-/// Error of [`Config::load`] and [`Settings::load`].
+/// Error of [`Config::load`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
@@ -201,6 +226,14 @@ impl Default for Config {
             transfer: TransferOptions { min_free_space: 512 << 20, ..TransferOptions::default() },
             messages: MessengerOptions::default(),
             rpc: ServerOptions::default(),
+            advertise: None,
+            no_form: false,
+            client: ClientOptions::default(),
+            endpoint: EndpointSettings::default(),
+            wal: WalSettings::default(),
+            http: HttpSettings::default(),
+            watches: WatchSettings::default(),
+            releases: ReleaseSettings::default(),
         }
     }
 }

@@ -63,7 +63,7 @@ pub enum StartError {
         /// Address in the map of initial members.
         listed: Address,
     },
-    /// The node must [not form a cluster](crate::Settings::no_form), but its data directory is new.
+    /// The node must [not form a cluster](crate::Config::no_form), but its data directory is new.
     #[error(
         "{} does not contain the data of a member, and this node must not form a cluster \
          (--no-form): check that the data volume is mounted. If the data is lost, replace the \
@@ -73,7 +73,7 @@ pub enum StartError {
     /// The node is the only initial member, and must not form a cluster.
     #[error(transparent)]
     Formation(octopii_raft::BootstrapError),
-    /// The [advertised](crate::Settings::advertise) address does not name a machine.
+    /// The [advertised](crate::Config::advertise) address does not name a machine.
     #[error(
         "other nodes cannot connect to {0}: advertise the host name or an IP address of this \
          machine, followed by the port"

@@ -123,8 +123,8 @@ pub use client::Client;
 #[doc(hidden)]
 pub use compat::*;
 pub use config::{
-    Config, ConfigError, HttpSettings, IdentitySource, Settings, expand_home, parse_duration,
-    parse_list, parse_size,
+    Config, ConfigError, HttpSettings, IdentitySource, expand_home, parse_duration, parse_list,
+    parse_size,
 };
 pub use error::{DataDirError, StartError};
 pub use kv::Kv;

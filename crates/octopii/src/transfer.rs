@@ -48,7 +48,6 @@ pub use self::options::{All, One, SendToAll, Transfer};
 pub use self::pairing::{Pairing, PairingError, PairingOptions};
 pub use self::source::Source;
 pub use self::watch::{Watch, WatchEvent};
-pub use crate::config::TransferSettings;
 pub use crate::fetch::error::FetchError;
 pub use crate::fetch::list::SharedFiles;
 pub use crate::fetch::message::{SharedFile, SharedKind};

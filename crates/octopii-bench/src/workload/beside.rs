@@ -11,7 +11,7 @@ use octopii::identity::ClusterAuthority;
 use octopii::network::Limits;
 use octopii::rpc::{Context, Router};
 use octopii::transfer::{InboxPolicy, Location};
-use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime};
 use octopii_bench::Outcome;
 use octopii_bench::report::{median, quantile};
 use octopii_sha256::internal::sha256;
@@ -142,7 +142,7 @@ impl ConnectedNodes {
             if let Some(kib) = window {
                 limits.stream_window = kib << 10;
             }
-            let config = Config {
+            let mut config = Config {
                 bind: *bind,
                 limits,
                 members: members.iter().map(|(id, addr)| (*id, (*addr).into())).collect(),
@@ -159,13 +159,9 @@ impl ConnectedNodes {
                         let _ = std::fs::remove_file(path);
                     }
                 });
-            let mut settings = Settings::default();
-            settings.endpoint.tcp = tcp;
-            let starting = OctopiiNode::builder(config)
-                .settings(settings)
-                .router(router)
-                .receive("bench", inbox)
-                .start(&runtime);
+            config.endpoint.tcp = tcp;
+            let starting =
+                OctopiiNode::builder(config).router(router).receive("bench", inbox).start(&runtime);
             let node = runtime.block_on(starting)?;
             nodes.push((runtime, node));
         }

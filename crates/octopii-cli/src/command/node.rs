@@ -10,7 +10,7 @@ use std::time::Duration;
 use octopii::internal::has_ipv6;
 use octopii::raft::{BootstrapError, ConsensusStatus};
 use octopii::transfer::{InboxPolicy, display_path};
-use octopii::{Address, Config, IdentitySource, NodeId, OctopiiNode, Settings};
+use octopii::{Address, Config, IdentitySource, NodeId, OctopiiNode};
 use octopii_ssh::internal::{MustFinish, StopSignal, listen};
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
@@ -35,7 +35,7 @@ pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), F
     let NodeArgs { until_eof, replace, no_add, force, .. } = args;
     let has_join = args.join.is_some();
     let output = cx.output;
-    let (config, settings) = config(args)?;
+    let config = config(args)?;
     let is_token_gone = has_join && !matches!(config.identity, IdentitySource::Token(_));
     let members: Vec<Address> = match &config.identity {
         IdentitySource::Token(token)
@@ -60,10 +60,8 @@ pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), F
         stop = stop.or_end_of_input();
     }
     let mut hangup = listen(SignalKind::hangup())?;
-    let http = settings.http.clone();
-    let builder = OctopiiNode::builder(config.clone())
-        .settings(settings)
-        .receive(octopii::transfer::INBOX, policy);
+    let http = config.http.clone();
+    let builder = OctopiiNode::builder(config.clone()).receive(octopii::transfer::INBOX, policy);
     let builder = if force { builder.form_again() } else { builder };
     if stop.guard("", pin!(cx.open_port_early(&http))).await.is_err() {
         return Ok(());
@@ -242,18 +240,16 @@ fn unreachable(output: Output, node: &OctopiiNode, listed: &Address) {
     );
 }
 
-fn config(args: NodeArgs) -> Result<(Config, Settings), Failure> {
-    let (mut config, mut settings) =
-        Config::load_with_settings(args.config.as_deref()).map_err(Failure::failed)?;
-    settings.advertise = args.advertise.or(settings.advertise);
-    settings.no_form |= args.no_form;
-    settings.endpoint.tcp |= args.tcp;
-    settings.endpoint.transport =
-        args.dial.transport.map_or(settings.endpoint.transport, Into::into);
-    settings.http = args.http.apply(settings.http);
+fn config(args: NodeArgs) -> Result<Config, Failure> {
+    let mut config = Config::load(args.config.as_deref()).map_err(Failure::failed)?;
+    config.advertise = args.advertise.or(config.advertise);
+    config.no_form |= args.no_form;
+    config.endpoint.tcp |= args.tcp;
+    config.endpoint.transport = args.dial.transport.map_or(config.endpoint.transport, Into::into);
+    config.http = args.http.apply(config.http);
     config.data_dir = args.data_dir.unwrap_or(config.data_dir);
     config.bind = supported_address(args.bind.unwrap_or(config.bind), has_ipv6);
-    settings.http.bind = settings.http.bind.map(|addr| supported_address(addr, has_ipv6));
+    config.http.bind = config.http.bind.map(|addr| supported_address(addr, has_ipv6));
     config.authority = args.authority.or(config.authority);
     let token = if args.identity.is_some() {
         None
@@ -277,13 +273,13 @@ fn config(args: NodeArgs) -> Result<(Config, Settings), Failure> {
             || [http, config.bind].iter().any(|it| it.ip().is_unspecified());
         overlaps && http.port() == config.bind.port() && http.port() != 0
     };
-    if settings.endpoint.tcp && settings.http.bind.is_some_and(is_shared) {
+    if config.endpoint.tcp && config.http.bind.is_some_and(is_shared) {
         return Err(Failure::failed(
             "with --tcp, the node needs its TCP port for itself: give HTTP another port, such as \
              4780",
         ));
     }
-    Ok((config, settings))
+    Ok(config)
 }
 
 /// `[::]` stands for all addresses of both families, so that one configuration suits every machine.

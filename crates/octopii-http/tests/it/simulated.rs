@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use octopii::identity::{ClusterAuthority, PeerRole, Rights};
 use octopii::kv::WatchError;
-use octopii::{Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+use octopii::{Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime};
 use octopii_http::prometheus_text;
 use octopii_testkit::{DEADLINE, SimDisk, eventually, loopback, simulated};
 use octopii_transport::EndpointOptions;
@@ -71,7 +71,7 @@ async fn certificate_is_cut_off_at_its_end() {
         authority.issue_with(10, PeerRole::Client, &Rights::default().until(end)).unwrap();
     let endpoint = loopback::endpoint(&identity, EndpointOptions::default());
     let addresses = vec![nodes[0].local_addr().into()];
-    let client = Client::on_endpoint(endpoint, addresses, DEADLINE, &Settings::default());
+    let client = Client::on_endpoint(endpoint, addresses, DEADLINE, &Config::default());
     let mut watch = client.kv().watch("key").await.unwrap();
 
     eventually("the connection ends with the certificate", async || {

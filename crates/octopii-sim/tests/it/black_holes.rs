@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime};
 use octopii_testkit::{Machine, Options, Outcome, Scenario};
 use octopii_transport::{ClusterAuthority, DatagramSocket, Identity};
 use tokio::time::{Instant, sleep};
@@ -82,16 +82,15 @@ async fn run(
     largest: Arc<AtomicUsize>,
 ) -> Outcome {
     let members = member::members(&machine);
-    let config = Config {
+    let mut config = Config {
         bind: machine.lookup(machine.name(), PORT),
         members: members.into_iter().map(|(id, addr)| (id, addr.into())).collect(),
         identity: IdentitySource::Identity(identity),
         ..Config::new("/data")
     };
-    let mut settings = Settings::default();
-    settings.wal.segment_size = Some(1 << 20);
+    config.wal.segment_size = Some(1 << 20);
     let socket = Arc::new(Narrowing { socket: machine.bind(PORT).await?, largest });
-    let builder = OctopiiNode::builder(config).settings(settings).vfs(machine.vfs());
+    let builder = OctopiiNode::builder(config).vfs(machine.vfs());
     let builder = builder.socket(socket, machine.rng_seed("quic"));
     let running = builder.start(&OctopiiRuntime::from_executor(machine.executor())).await?;
     node.running.replace(Some(running.clone()));

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{fmt, io};
 
-use octopii::{Client, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+use octopii::{Client, Config, IdentitySource, OctopiiNode, OctopiiRuntime};
 use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario};
 use octopii_transport::{
@@ -133,15 +133,14 @@ async fn run(machine: Machine, identity: Identity, node: Rc<Node>) -> Outcome {
     if !NODES.contains(&machine.name()) {
         members.clear();
     }
-    let config = Config {
+    let mut config = Config {
         bind: machine.lookup(machine.name(), PORT),
         members: members.into_iter().map(|(id, addr)| (id, addr.into())).collect(),
         identity: IdentitySource::Identity(identity),
         ..Config::new("/data")
     };
-    let mut settings = Settings::default();
-    settings.wal.segment_size = Some(64 << 10);
-    let builder = OctopiiNode::builder(config).settings(settings).vfs(machine.vfs());
+    config.wal.segment_size = Some(64 << 10);
+    let builder = OctopiiNode::builder(config).vfs(machine.vfs());
     let mut socket = machine.bind(PORT).await?;
     if let Some(rejecting) = node.nat.clone() {
         let dialling = machine.bind(PORT + 1).await?;
@@ -176,7 +175,7 @@ async fn write(
     let options = EndpointOptions { socket, rng_seed, ..EndpointOptions::default() };
     let endpoint = Endpoint::bind(&machine.executor(), &identity, options)?;
     let nodes = nodes.map(|name| machine.lookup(name, PORT).into()).into();
-    let kv = Client::on_endpoint(endpoint, nodes, PATIENCE, &Settings::default()).kv();
+    let kv = Client::on_endpoint(endpoint, nodes, PATIENCE, &Config::default()).kv();
     loop {
         let begun = Instant::now();
         kv.put("key", "value").await?;

@@ -13,9 +13,6 @@ use parking_lot::Mutex;
 use crate::sender::block_source::SendSource;
 use crate::{ChunkSource, TransferError, TransferPlan};
 
-/// Default of the limit for one peer, in bytes.
-pub const DEFAULT_UNFINISHED_MEMORY: u64 = 256 << 20;
-
 /// Memory of a transfer beside its content. It limits the number of tiny chunks.
 const OVERHEAD: u64 = 16 << 10;
 
@@ -61,16 +58,10 @@ pub(crate) struct UnfinishedReservation {
     _descriptor: Option<DescriptorPermit>,
 }
 
-impl Default for UnfinishedTransfers {
-    fn default() -> Self {
-        let usage = UsageByPeer { memory_limit: DEFAULT_UNFINISHED_MEMORY, peers: BTreeMap::new() };
-        Self(Arc::new(Mutex::new(usage)))
-    }
-}
-
 impl UnfinishedTransfers {
-    pub(crate) fn set_memory_limit(&self, bytes: u64) {
-        self.0.lock().memory_limit = bytes;
+    /// `memory_limit` is for each peer, in bytes.
+    pub(crate) fn new(memory_limit: u64) -> Self {
+        Self(Arc::new(Mutex::new(UsageByPeer { memory_limit, peers: BTreeMap::new() })))
     }
 
     /// Reserves room for a transfer to `peer`. Its only chunk in memory can exceed the limit.

@@ -16,20 +16,6 @@ use crate::tracker::UNFINISHED;
 use crate::{TransferError, TransferPlan};
 
 impl Transfer {
-    /// Limits the memory that the transfers to one peer can hold after their
-    /// [quorum](TransferPlan::quorum) was decided, in bytes. Default: 256 MiB.
-    ///
-    /// A chunk from memory counts with its size plus 16 KiB. Files do not count, and one chunk of
-    /// any size can always continue. Beyond the limit, the call cancels the transfer to that peer,
-    /// and reports [`TransferError::ReplicaBehind`]. A transfer that a call has reported as
-    /// [`Unfinished`](TransferError::Unfinished) is never cancelled to make room.
-    ///
-    /// Files fail in the same way if a peer is more than 16 of them behind, and the process comes
-    /// close to its limit of open files.
-    pub fn set_max_unfinished_memory(&self, bytes: u64) {
-        self.service.unfinished.set_memory_limit(bytes);
-    }
-
     /// Returns the outcome for each peer, when all are known or the quorum is decided.
     pub(crate) async fn distribute(
         &self,

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_testkit::{eventually, loopback, simulated};
-use octopii_transfer::{Destination, Existing, Source, Topology, TransferError, TransferPlan};
+use octopii_transfer::{
+    Destination, Existing, Source, Topology, TransferError, TransferOptions, TransferPlan,
+};
 use octopii_transport::internal::DescriptorPermit;
 
 use crate::nodes::{Event, Node, content, next_event};
@@ -25,8 +27,8 @@ struct Replicas {
 
 impl Replicas {
     fn new(topology: Topology, limit: usize) -> Self {
-        let writer = Node::new(1);
-        writer.transfer.set_max_unfinished_memory(limit as u64);
+        let options = TransferOptions { max_unfinished_memory: limit as u64, ..Default::default() };
+        let writer = Node::with(1, octopii_vfs::RealVfs::shared(), options);
         let peers: Vec<_> = (2..5).map(Node::new).collect();
         let receive = |peer: &Node| {
             let existing = Existing::KeepBoth;

@@ -265,8 +265,8 @@ mod tests {
         });
         let _server =
             Server::spawn(&node, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
-        let (timeout, settings) = (Duration::from_secs(30), crate::Settings::default());
-        let client = Client::on_endpoint(own.clone(), vec![addr.into()], timeout, &settings);
+        let (timeout, config) = (Duration::from_secs(30), crate::Config::default());
+        let client = Client::on_endpoint(own.clone(), vec![addr.into()], timeout, &config);
         assert_eq!(Box::pin(client.long_read(LIST, &())).await.unwrap().0, 7);
         assert!(own.connect(addr).await.unwrap().is_tcp());
     }

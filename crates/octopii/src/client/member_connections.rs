@@ -326,7 +326,7 @@ mod tests {
             own,
             vec![node.local_addr().into()],
             SEARCH,
-            &crate::Settings::default(),
+            &crate::Config::default(),
         );
         let mut ports = std::collections::BTreeSet::new();
         let mut searching =
@@ -360,7 +360,7 @@ mod tests {
         let [avoided, slow] = nodes.each_ref().map(Endpoint::local_addr);
         let addresses = vec![avoided.into(), slow.into()];
         let client =
-            Client::on_endpoint(own.clone(), addresses, timeout, &crate::Settings::default());
+            Client::on_endpoint(own.clone(), addresses, timeout, &crate::Config::default());
         client.leave(&avoided.into(), Status::new(Code::Unavailable, "damaged"));
 
         own.block(slow);

@@ -13,7 +13,7 @@ use crate::client::client_bind_address;
 use crate::service::{
     CHECK_COMMIT, INCARNATIONS, MEMBER, MembershipChange, NodeStatus, STATUS, ask_any_member,
 };
-use crate::{Client, OctopiiNode, Settings};
+use crate::{Client, Config, OctopiiNode};
 
 /// Attempts for each step of a join, and the pause between them. An election or another change can
 /// delay a step.
@@ -28,7 +28,7 @@ impl OctopiiNode {
     /// a voter if the cluster has fewer than [`voters`](crate::raft::RaftConfig::voters). After an
     /// error or a dropped future, call this again.
     ///
-    /// The members store the [advertised](crate::Settings::advertise) address of the node, or else
+    /// The members store the [advertised](crate::Config::advertise) address of the node, or else
     /// the IP address that it calls from.
     #[compile_once]
     pub async fn join_cluster(
@@ -135,7 +135,7 @@ impl OctopiiNode {
     #[doc(hidden)]
     pub fn client_of(&self, via: Address, timeout: Duration) -> Client {
         self.parts.endpoint.allow_temporary_ports();
-        Client::on_endpoint(self.parts.endpoint.clone(), vec![via], timeout, &Settings::default())
+        Client::on_endpoint(self.parts.endpoint.clone(), vec![via], timeout, &Config::default())
     }
 
     /// Asks for the addresses of the members themselves, as a client. Returns none without an
@@ -152,7 +152,7 @@ impl OctopiiNode {
             let endpoint = endpoint.map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;
             let timeout = self.parts.config.raft.request_timeout.saturating_mul(2);
             let client =
-                Client::on_endpoint(endpoint, addresses.to_vec(), timeout, &Settings::default());
+                Client::on_endpoint(endpoint, addresses.to_vec(), timeout, &Config::default());
             let members = client.members().await;
             client.close().await;
             members

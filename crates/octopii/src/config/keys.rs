@@ -11,7 +11,7 @@ use octopii_transport::internal::total_limit;
 use octopii_transport::{Address, Congestion, NameRules, NodeId, PeerRole};
 
 use super::value::{expand_home, parse_duration, parse_list, parse_size};
-use super::{Config, ExternalIdentity, IdentitySource, Settings};
+use super::{Config, ExternalIdentity, IdentitySource};
 
 /// A setting. An error of `set` says what is wrong with the value.
 pub(super) struct SettingKey {
@@ -33,7 +33,6 @@ pub(super) enum SettingValue {
 #[derive(Default)]
 pub(super) struct ConfigDraft {
     pub(super) config: Config,
-    pub(super) settings: Settings,
     pub(super) external: Option<ExternalIdentityDraft>,
 }
 
@@ -47,10 +46,6 @@ pub(super) struct ExternalIdentityDraft {
     names: Option<Vec<String>>,
     role: Option<PeerRole>,
 }
-
-/// Other names of keys, from earlier releases.
-pub(super) const ALIASES: [(&str, &str); 2] =
-    [("leave_free", "transfer.min_free_space"), ("min_free_space", "transfer.min_free_space")];
 
 const COUNT: RangeInclusive<u64> = 1..=1_000_000;
 /// A shorter timeout would refuse peers across a network.
@@ -71,7 +66,7 @@ const MEMORY: RangeInclusive<u64> = LEAST_SIZE..=1 << 40;
 macro_rules! keys {
     (|$draft:ident, $value:ident|
      { $($(#[doc = $about:literal])+ $name:literal => $special:expr;)* }
-     $($(#[doc = $meaning:literal])+ $owner:ident.$first:ident $(.$rest:ident)* = $parsed:expr;)*) => {
+     $($(#[doc = $meaning:literal])+ config.$first:ident $(.$rest:ident)* = $parsed:expr;)*) => {
         /// All keys, in the order in which they apply.
         #[allow(unused_variables, reason = "`durability` sets nothing")]
         pub(super) const KEYS: &[SettingKey] = &[
@@ -79,7 +74,7 @@ macro_rules! keys {
             $(SettingKey {
                 name: concat!(stringify!($first) $(, ".", stringify!($rest))*),
                 #[cfg(test)] meaning: concat!($($meaning),+),
-                set: |$draft, $value| { $draft.$owner.$first $(.$rest)* = $parsed; Ok(()) },
+                set: |$draft, $value| { $draft.config.$first $(.$rest)* = $parsed; Ok(()) },
             },)*
         ];
     };
@@ -144,28 +139,28 @@ keys! { |draft, value|
     config.share = value.list().into_iter().map(expand_home).collect();
     /// Address at which the other members reach this node, such as `node-2.example.com:4701`. Set
     /// it if they should use a host name or a forwarded port instead of the address in `bind`.
-    settings.advertise = Some(value.parse()?);
+    config.advertise = Some(value.parse()?);
     /// Never form a new cluster. Once your cluster exists, set this on nodes that run as a system
     /// service. It keeps a node that has lost its data from forming a second cluster.
-    settings.no_form = value.flag()?;
+    config.no_form = value.flag()?;
 
     /// TCP address on which the node serves HTTP. The command-line option is `--http`. Unless this
     /// is a loopback address, you must also set `http.certificate` and `http.key`.
-    settings.http.bind = Some(value.parse().map_err(|_| "expected an IP address and a port, such as 127.0.0.1:4780")?);
+    config.http.bind = Some(value.parse().map_err(|_| "expected an IP address and a port, such as 127.0.0.1:4780")?);
     /// PEM file with the certificate chain for TLS.
-    settings.http.certificate = Some(value.path()?);
+    config.http.certificate = Some(value.path()?);
     /// PEM file with the private key for TLS.
-    settings.http.key = Some(value.path()?);
+    config.http.key = Some(value.path()?);
     /// File with a bearer token that only this node accepts. The token gives no access to the
     /// key-value store. If the file is missing, the node creates it with a new token.
-    settings.http.token_file = Some(value.path()?);
+    config.http.token_file = Some(value.path()?);
     /// Additional host names that the node accepts in the `Host` header of a request, such as the
     /// name of a proxy.
-    settings.http.hosts = value.list();
+    config.http.hosts = value.list();
     /// Maximum number of open connections that have authenticated with a token. Each connection
     /// uses a file descriptor. If the process has a [low limit on open
     /// files](../operations/troubleshooting.md#open-files), the node accepts fewer connections.
-    settings.http.connections = value.number(COUNT)?;
+    config.http.connections = value.number(COUNT)?;
 
     /// Maximum number of connection handshakes in progress.
     config.limits.handshakes = value.number(COUNT)?;
@@ -203,31 +198,31 @@ keys! { |draft, value|
     /// Largest UDP payload. If unset, it is 1,452 B, or 6,500 B with the `loopback` profile. On
     /// routes with [jumbo frames](configuration.md#network-profiles), the default rises to as much
     /// as 8,952 B.
-    settings.endpoint.mtu = Some(value.size(..)?);
+    config.endpoint.mtu = Some(value.size(..)?);
     /// Congestion control algorithm: `cubic` or `new-reno`. Both tolerate random packet loss.
-    settings.endpoint.congestion = Some(value.congestion()?);
+    config.endpoint.congestion = Some(value.congestion()?);
     /// Time limit of an attempt to connect.
-    settings.endpoint.connect_timeout = Some(value.time(..)?);
+    config.endpoint.connect_timeout = Some(value.time(..)?);
     /// The node sends a ping on a connection that has been idle for this long. The value must be
     /// less than `endpoint.idle_timeout`.
-    settings.endpoint.keep_alive = Some(value.time(..)?);
+    config.endpoint.keep_alive = Some(value.time(..)?);
     /// A connection is considered lost if no packet arrives from the peer for this long. If the two
     /// sides have different values, the lower value applies.
-    settings.endpoint.idle_timeout = Some(value.time(..)?);
+    config.endpoint.idle_timeout = Some(value.time(..)?);
     /// The node closes a connection that has had no open streams for this long. If unset, unused
     /// connections stay open.
-    settings.endpoint.close_unused = Some(value.time(..)?);
+    config.endpoint.close_unused = Some(value.time(..)?);
     /// Also accept connections [over TCP](../operations/without-udp.md), at the address and port in
     /// `bind`. The command-line option is `--tcp`.
-    settings.endpoint.tcp = value.flag()?;
+    config.endpoint.tcp = value.flag()?;
     /// Protocol for outgoing connections: `udp`, `tcp` or `auto`. With `auto`, the node prefers
     /// UDP, and falls back to TCP when UDP does not work. If unset, the node uses `auto`.
-    settings.endpoint.transport = value.word()?;
+    config.endpoint.transport = value.word()?;
     /// Let a large transfer on a fast local network [switch from UDP to
     /// TCP](../operations/fast-networks.md), which uses less CPU time. For a transfer between two
     /// nodes, one of them must also set `endpoint.tcp`. Commands such as `octopii send` open their
     /// own TCP port, so they do not need `endpoint.tcp`.
-    settings.endpoint.bulk_tcp = value.flag()?;
+    config.endpoint.bulk_tcp = value.flag()?;
 
     /// Interval between the leader's heartbeats. Choose at least twice the round-trip time between
     /// the members.
@@ -280,24 +275,24 @@ keys! { |draft, value|
 
     /// Size of each file (segment) of the write-ahead log. If the disk has less than 1 GiB free,
     /// the default is 4 MiB.
-    settings.wal.segment_size = Some(value.size(32 << 10..=1 << 30)?);
+    config.wal.segment_size = Some(value.size(32 << 10..=1 << 30)?);
     /// Maximum amount of data that the write-ahead log buffers until it is written to disk.
-    settings.wal.max_pending_bytes = Some(value.size(1 << 20..=1 << 40)?);
+    config.wal.max_pending_bytes = Some(value.size(1 << 20..=1 << 40)?);
     /// Maximum size of one entry in the write-ahead log.
-    settings.wal.max_entry = Some(value.size(32 << 20..=64 << 20)?);
+    config.wal.max_entry = Some(value.size(32 << 20..=64 << 20)?);
 
     /// Maximum number of key-value watches on one node. If one client watches the same keys several
     /// times, that counts as one watch. Very long keys count extra: add up the lengths of the start
     /// key and the end key of the watched range, and count one more watch for each full KiB.
-    settings.watches.max = value.number(COUNT)?;
+    config.watches.max = value.number(COUNT)?;
     /// How many bytes of changes each watch buffers until your program reads them. If the buffer
     /// overflows, the watch fetches those changes again later. Set this in the program that creates
     /// the watch.
-    settings.watches.buffer = value.size(..=1 << 30)?;
+    config.watches.buffer = value.size(..=1 << 30)?;
 
     /// Directory in which a member keeps the versions of [releases](releases.md), for example on
     /// another disk. If unset, the member uses `releases/` in its data directory.
-    settings.releases.dir = Some(value.path()?);
+    config.releases.dir = Some(value.path()?);
 
     /// Maximum number of the application's incoming RPC calls in progress, for all peers together.
     config.rpc.concurrent_calls = value.number(COUNT)?;
@@ -325,25 +320,25 @@ keys! { |draft, value|
     config.rpc.drain_timeout = value.time(..=YEAR)?;
 
     /// Maximum size of a response, or of each message in a streaming call.
-    settings.client.max_response = value.size(LEAST_SIZE..=u32::MAX.into())?;
+    config.client.max_response = value.size(LEAST_SIZE..=u32::MAX.into())?;
     /// Whether calls with requests of up to 4 KiB share one QUIC stream (a *lane*), instead of
     /// opening a stream each. Sharing allows more calls per second.
-    settings.client.lanes = value.flag()?;
+    config.client.lanes = value.flag()?;
     /// Maximum number of attempts for an idempotent call. Set it to `1` to disable retries.
-    settings.client.retry.max_attempts = value.number(1..)?;
+    config.client.retry.max_attempts = value.number(1..)?;
     /// Pause before the first retry.
-    settings.client.retry.initial_backoff = value.time(..)?;
+    config.client.retry.initial_backoff = value.time(..)?;
     /// Longest pause between two attempts.
-    settings.client.retry.max_backoff = value.time(..)?;
+    config.client.retry.max_backoff = value.time(..)?;
     /// Maximum number of retries that the client can save up (its retry budget). Each retry spends
     /// one, and the client does not retry while the budget is empty. This protects a failing peer
     /// from a flood of retries.
-    settings.client.retry.budget = value.number(..)?;
+    config.client.retry.budget = value.number(..)?;
     /// How many retries each successful call adds to the retry budget (`client.retry.budget`). With
     /// `0.1`, ten successful calls earn one retry.
-    settings.client.retry.deposit = value.fraction()?;
+    config.client.retry.deposit = value.fraction()?;
     /// Number of retries that are added to the retry budget every second.
-    settings.client.retry.refill_per_second = value.fraction()?;
+    config.client.retry.refill_per_second = value.fraction()?;
 
     /// Maximum number of received messages that your program has not read yet. When the queue is
     /// full, senders wait. However, each peer can always have one message in the queue, so that a
@@ -364,9 +359,9 @@ keys! { |draft, value|
     /// Maximum memory that the node keeps for one slow peer, when it sends chunks from memory with
     /// a quorum. Beyond it, the transfer to that peer fails. Each chunk counts with its size plus
     /// 16 KiB, and one chunk can always continue.
-    settings.transfer.max_unfinished_memory = value.size(..=1 << 40)?;
+    config.transfer.max_unfinished_memory = value.size(..=1 << 40)?;
     /// Disk space that incoming transfers must leave free, so that the node can still write its
-    /// Raft log and snapshots. You can also set it as the top-level key `min_free_space`.
+    /// Raft log and snapshots.
     config.transfer.min_free_space = value.size(..)?;
     /// The node accepts a sparse file larger than this only if the file would fit on the disk with
     /// its holes filled in. The size of a file includes its holes.
@@ -411,13 +406,13 @@ impl ConfigDraft {
     }
 
     /// Checks the keys that depend on each other.
-    pub(super) fn finish(self) -> Result<(Config, Settings), String> {
-        let Self { mut config, settings, external } = self;
+    pub(super) fn finish(self) -> Result<Config, String> {
+        let Self { mut config, external } = self;
         if let Some(external) = external {
             config.identity = IdentitySource::External(external.finish()?);
         }
-        settings.endpoint.apply(config.profile_options()).map_err(|error| error.to_string())?;
-        Ok((config, settings))
+        config.endpoint.apply(config.profile_options()).map_err(|error| error.to_string())?;
+        Ok(config)
     }
 }
 

@@ -9,16 +9,16 @@ use octopii_vfs::{RealVfs, Vfs};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::keys::{ALIASES, ConfigDraft, KEYS, SettingKey, SettingValue};
+use super::keys::{ConfigDraft, KEYS, SettingKey, SettingValue};
 use super::variables::{Misspelling, find_misspelt_variable, unknown_variables};
-use super::{Config, ConfigError, Settings};
+use super::{Config, ConfigError};
 
 /// Maximum size of a configuration file in bytes.
 const MAX_FILE: u64 = 1 << 20;
 
 impl Config {
     /// Reads a TOML file and the environment variables. Variables override the file. Without a
-    /// file, reads only the environment.
+    /// file, reads only the environment. The file can be a pipe.
     ///
     /// Each key has the name of its field, such as `bind`, or `cache_bytes` in the table `[raft]`.
     /// Its variable is `OCTOPII_BIND` or `OCTOPII_RAFT_CACHE_BYTES`. Times and sizes have the forms
@@ -32,22 +32,12 @@ impl Config {
     ///   (for names without a role).
     /// - `[members]` is a table of node ids and addresses, such as `1 = "node-1.example.com:4701"`.
     ///
-    /// The file can also contain the fields of [`Settings`]. This function checks them, but they
-    /// take effect only through [`NodeBuilder::settings`](crate::NodeBuilder::settings).
-    ///
     /// A relative `data_dir` in the file is relative to the file's directory.
     ///
     /// Unknown keys are errors. So are an empty file, a misspelt variable, and a `durability` other
     /// than `"synced"`.
     pub fn load(file: Option<&Path>) -> Result<Self, ConfigError> {
-        Ok(Self::load_with_settings(file)?.0)
-    }
-
-    /// Combines [`load`](Self::load) and [`Settings::load`]. Reads the file only once, so it can be
-    /// a pipe.
-    pub fn load_with_settings(file: Option<&Path>) -> Result<(Self, Settings), ConfigError> {
-        let names = ALIASES.iter().map(|(alias, _)| *alias).chain(KEYS.iter().map(|key| key.name));
-        let known: Vec<_> = names.map(SettingKey::variable).collect();
+        let known: Vec<_> = KEYS.iter().map(|key| SettingKey::variable(key.name)).collect();
         if let Some(Misspelling { typed, meant }) = find_misspelt_variable(&known) {
             let reason = format!("there is no such setting: rename the variable to {meant}");
             return Err(ConfigError::Invalid { origin: typed, reason });
@@ -60,7 +50,7 @@ impl Config {
         let Some(path) = file else { return combine("", "the environment", variable) };
         let text = read(path)?;
         let origin = path.display().to_string();
-        let (mut config, settings) = combine(&text, &origin, variable)?;
+        let mut config = combine(&text, &origin, variable)?;
         let is_in_file =
             DeTable::parse(&text).is_ok_and(|it| it.get_ref().contains_key("data_dir"));
         if is_in_file && variable(&SettingKey::variable("data_dir")).is_none_or(|it| it.is_empty())
@@ -68,13 +58,13 @@ impl Config {
             config.data_dir = locate_data_dir(path, &config.data_dir)
                 .map_err(|reason| ConfigError::Invalid { origin, reason })?;
         }
-        Ok((config, settings))
+        Ok(config)
     }
 }
 
 /// Reads a file like [`Config::load`], but no variables.
 pub fn load_file_alone(path: &Path) -> Result<Config, ConfigError> {
-    Ok(combine(&read(path)?, &path.display().to_string(), |_| None)?.0)
+    combine(&read(path)?, &path.display().to_string(), |_| None)
 }
 
 fn read(path: &Path) -> Result<String, ConfigError> {
@@ -120,14 +110,6 @@ fn locate_data_dir(file: &Path, data_dir: &Path) -> Result<PathBuf, String> {
     }
 }
 
-impl Settings {
-    /// Reads the settings from the same file and variables as [`Config::load`]. Both functions
-    /// check all keys.
-    pub fn load(file: Option<&Path>) -> Result<Self, ConfigError> {
-        Ok(Config::load_with_settings(file)?.1)
-    }
-}
-
 /// A value for the key at this position of [`KEYS`].
 struct SettingAssignment {
     key: usize,
@@ -145,7 +127,7 @@ pub(super) fn combine(
     text: &str,
     origin: &str,
     variable: impl Fn(&str) -> Option<OsString>,
-) -> Result<(Config, Settings), ConfigError> {
+) -> Result<Config, ConfigError> {
     let invalid = |origin: &str, reason| ConfigError::Invalid { origin: origin.to_owned(), reason };
     let in_file =
         |(span, message): (Range<usize>, String)| invalid(origin, describe(text, span, &message));
@@ -164,11 +146,10 @@ pub(super) fn combine(
     let mut draft = ConfigDraft::default();
     let mut entries = Vec::new();
     collect(file.get_ref(), "", &mut entries).map_err(in_file)?;
-    for name in ALIASES.iter().map(|(alias, _)| *alias).chain(KEYS.iter().map(|key| key.name)) {
-        let key = position(name);
+    for (key, SettingKey { name, .. }) in KEYS.iter().enumerate() {
         let name = SettingKey::variable(name);
         // Templates of services leave unused variables empty.
-        if let Some((key, value)) = key.zip(variable(&name).filter(|value| !value.is_empty())) {
+        if let Some(value) = variable(&name).filter(|value| !value.is_empty()) {
             let value = value
                 .into_string()
                 .map_err(|_| invalid(&name, "the value is not UTF-8".to_owned()))?;
@@ -204,7 +185,6 @@ pub(super) fn combine(
 }
 
 fn position(name: &str) -> Option<usize> {
-    let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, name)| name);
     KEYS.iter().position(|key| key.name == name)
 }
 

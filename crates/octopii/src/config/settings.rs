@@ -1,81 +1,12 @@
-//! Settings beyond [`Config`](crate::Config), from code or from the same file.
+//! The tables of a [`Config`](crate::Config) that no other crate defines.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use octopii_rpc::ClientOptions;
-use octopii_transfer::internal::DEFAULT_UNFINISHED_MEMORY;
 use octopii_transport::internal::BulkRoute;
-use octopii_transport::{Address, BindError, Congestion, Endpoint, EndpointOptions, Transport};
+use octopii_transport::{BindError, Congestion, Endpoint, EndpointOptions, Transport};
 use octopii_wal::Options as WalOptions;
-
-/// Further settings of a node, beside its [`Config`](crate::Config). Later releases add their
-/// settings here.
-///
-/// Start with the default and change its fields, or read the file of the configuration with
-/// [`load`](Self::load). Give the result to
-/// [`NodeBuilder::settings`](crate::NodeBuilder::settings).
-///
-/// ```no_run
-/// use std::path::Path;
-/// use octopii::{Config, OctopiiNode, OctopiiRuntime, Settings};
-///
-/// # async fn example(runtime: OctopiiRuntime) -> Result<(), Box<dyn std::error::Error>> {
-/// let file = Some(Path::new("octopii.toml"));
-/// let mut settings = Settings::load(file)?;
-/// settings.client.max_response = 64 << 20;
-/// let node = OctopiiNode::builder(Config::load(file)?).settings(settings).start(&runtime).await?;
-/// # Ok(())
-/// # }
-/// ```
-#[derive(Debug, Clone, Default)]
-#[non_exhaustive]
-pub struct Settings {
-    /// Address at which the other members reach this node, such as a host name or a forwarded port.
-    /// The node joins or forms its cluster with it. If the membership contains another address, the
-    /// node moves itself.
-    ///
-    /// Default: the address in [`Config::members`](crate::Config::members), or the IP address that
-    /// a joining node calls from.
-    pub advertise: Option<Address>,
-    /// Whether the node must never form a cluster, even with
-    /// [`Config::members`](crate::Config::members). Without a join token, it then does not start on
-    /// a new data directory. Set it in a service, once the cluster exists. Default: false.
-    pub no_form: bool,
-    /// Limits and retry policy of [`OctopiiNode::rpc`](crate::OctopiiNode::rpc). Consensus does not
-    /// use them.
-    pub client: ClientOptions,
-    /// Datagram size, congestion control and timeouts of connections.
-    pub endpoint: EndpointSettings,
-    /// Sizes of the write-ahead log.
-    pub wal: WalSettings,
-    /// The HTTP port. The node does not open it: give these settings to the crate `octopii-http`.
-    pub http: HttpSettings,
-    /// Limits of the watches of the key-value store.
-    pub watches: WatchSettings,
-    /// Where a member keeps releases.
-    pub releases: ReleaseSettings,
-    /// Limits of outgoing transfers. [`Config::transfer`](crate::Config::transfer) has those of
-    /// incoming ones.
-    pub transfer: TransferSettings,
-}
-
-/// Limits of outgoing transfers.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TransferSettings {
-    /// Maximum memory that the transfers to one peer hold after their quorum was decided, in bytes.
-    /// Beyond it, that peer gets [`ReplicaBehind`](crate::transfer::TransferError::ReplicaBehind).
-    /// Files do not count, and one chunk of any size can always continue. Default: 256 MiB.
-    pub max_unfinished_memory: u64,
-}
-
-impl Default for TransferSettings {
-    fn default() -> Self {
-        Self { max_unfinished_memory: DEFAULT_UNFINISHED_MEMORY }
-    }
-}
 
 /// Settings of a member for releases.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

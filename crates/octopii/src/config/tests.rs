@@ -8,13 +8,13 @@ use octopii_raft::RaftConfig;
 use octopii_rpc::ClientOptions;
 use octopii_transport::{Congestion, EndpointOptions, Limits, Profile};
 
-use super::{Config, ConfigError, IdentitySource, Settings, load};
+use super::{Config, ConfigError, IdentitySource, load};
 
-fn read(text: &str) -> Result<(Config, Settings), ConfigError> {
+fn read(text: &str) -> Result<Config, ConfigError> {
     read_with(text, &[])
 }
 
-fn read_with(text: &str, variables: &[(&str, &str)]) -> Result<(Config, Settings), ConfigError> {
+fn read_with(text: &str, variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
     let variable = |name: &str| {
         variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into())
     };
@@ -34,22 +34,21 @@ fn variables_override_the_file() {
         ("OCTOPII_BIND", ""),
         ("OCTOPII_IDENTITY", "operator.pem"),
     ];
-    let (config, settings) = read_with(file, &variables).expect("valid");
+    let config = read_with(file, &variables).expect("valid");
     assert_eq!(config.limits, Limits { joins: 3, ..Profile::Wan.limits() });
-    assert_eq!((config.raft.voters, settings.no_form), (7, true));
+    assert_eq!((config.raft.voters, config.no_form), (7, true));
     assert_eq!(config.members, [(1, "a:1".parse().unwrap()), (2, "b:2".parse().unwrap())].into());
     assert_eq!(config.share, ["my logs", "b"].map(std::path::PathBuf::from));
     assert!(matches!(config.identity, IdentitySource::External(_)));
-    let (config, _) = read_with(file, &[("OCTOPII_NODE_IDENTITY", "node.pem")]).expect("valid");
+    let config = read_with(file, &[("OCTOPII_NODE_IDENTITY", "node.pem")]).expect("valid");
     assert!(matches!(config.identity, IdentitySource::File(path) if path.ends_with("node.pem")));
 }
 
 #[test]
-fn earlier_spellings_keep_their_meaning() {
-    for key in ["min_free_space", "leave_free", "transfer.min_free_space"] {
-        assert_eq!(read(&format!("{key} = 0x10_00")).expect(key).0.transfer.min_free_space, 4096);
-    }
-    let (config, _) =
+fn values_have_every_form_of_toml() {
+    let config = read("transfer.min_free_space = 0x10_00").expect("valid");
+    assert_eq!(config.transfer.min_free_space, 4096);
+    let config =
         read("node_id = 18446744073709551615\nshare = ['a, b ']\nmembers = {}").expect("valid");
     assert_eq!((config.node_id, config.share), (Some(u64::MAX), vec!["a, b ".into()]));
 }
@@ -77,16 +76,13 @@ fn every_setting_reaches_its_option() {
         idle_timeout = "30s"
         close_unused = "4m"
     "#;
-    let (_, settings) = read(text).expect("valid");
-    assert_eq!(
-        (settings.advertise, settings.no_form),
-        ("node-2.example.com:4701".parse().ok(), true)
-    );
-    let ClientOptions { max_response, lanes, retry } = settings.client;
+    let config = read(text).expect("valid");
+    assert_eq!((config.advertise, config.no_form), ("node-2.example.com:4701".parse().ok(), true));
+    let ClientOptions { max_response, lanes, retry } = config.client;
     assert_eq!((max_response, lanes, retry.max_attempts, retry.budget), (70_000, false, 2, 5));
     assert_eq!((retry.initial_backoff.as_millis(), retry.max_backoff.as_secs()), (3, 4));
     assert_eq!((retry.deposit, retry.refill_per_second), (0.5, 7.0));
-    let options = settings.endpoint.apply(EndpointOptions::default()).expect("valid");
+    let options = config.endpoint.apply(EndpointOptions::default()).expect("valid");
     assert_eq!((options.mtu, options.congestion), (Some(8952), Congestion::NewReno));
     let times = [options.connect_timeout, options.keep_alive, options.idle_timeout];
     assert_eq!(times.map(|time| time.as_secs()), [1, 20, 30]);
@@ -113,7 +109,7 @@ fn documented_settings_are_read() {
         snapshot_every = 100
         voters = 5
     "#;
-    let (config, _) = read(text).expect("valid");
+    let config = read(text).expect("valid");
     assert_eq!(config.node_id, Some(1));
     let members: Vec<_> = config.members.values().map(ToString::to_string).collect();
     assert_eq!(members, ["127.0.0.1:5001", "node-2.example.com:5002"]);
@@ -131,7 +127,7 @@ fn documented_settings_are_read() {
         "differs from the profile"
     );
     assert_eq!((config.raft.snapshot_every, config.raft.voters), (100, 5));
-    let (config, _) = read_with(text, &[("OCTOPII_BIND", "127.0.0.1:6001")]).expect("valid");
+    let config = read_with(text, &[("OCTOPII_BIND", "127.0.0.1:6001")]).expect("valid");
     assert_eq!(config.bind.port(), 6001);
 }
 
@@ -141,7 +137,7 @@ fn every_limit_can_be_set() {
         incoming_buffer_total = 20002\njoins = 13\nconnections = 14\nconnections_per_peer = 15\n\
         streams_per_connection = 16\nstream_header_timeout = \"17s\"\naccept_queue = 18\nstream_window = 20003\n\
         connection_window = 20004\nsend_window = 20005\n";
-    let (config, _) = read(text).expect("valid");
+    let config = read(text).expect("valid");
     let set = Limits {
         handshakes: 11,
         handshake_timeout: Duration::from_secs(12),
@@ -201,7 +197,7 @@ fn errors_name_the_invalid_setting() {
         ("[limits]\nstream_window = \"4 GiB\"", "limits.stream_window"),
         ("[messages]\nqueue = 0", "messages.queue"),
         ("[transfer]\nidle_timeout = 0", "transfer.idle_timeout"),
-        ("min_free_space = 1\n[transfer]\nmin_free_space = 2", "twice"),
+        ("min_free_space = 1", "it belongs in `[transfer]`"),
         (
             "[external_identity]\ncertificate = \"c\"\nkey = \"k\"\nroots = \"r\"\ncluster = \"prod\"\nnames = [\"node\"]",
             "{id}",

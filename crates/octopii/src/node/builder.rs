@@ -11,14 +11,13 @@ use octopii_transport::{
 };
 use octopii_vfs::{RealVfs, Vfs};
 
+use crate::Config;
 use crate::fetch::sharing::shares::SharedPath;
-use crate::{Config, Settings};
 
-/// Builds a node with options beyond its [`Config`]: [`Settings`], RPC handlers, a state machine,
+/// Builds a node with options beyond its [`Config`]: RPC handlers, a state machine,
 /// receive policies and replaced system interfaces.
 pub struct NodeBuilder {
     pub(super) config: Config,
-    pub(super) settings: Settings,
     pub(super) router: Router,
     pub(super) state_machine: AnyStateMachine,
     pub(super) policies: Vec<InstallPolicy>,
@@ -54,7 +53,6 @@ impl NodeBuilder {
         let shared = config.share.iter().map(SharedPath::new).collect();
         Self {
             config,
-            settings: Settings::default(),
             router: Router::new(),
             state_machine: AnyStateMachine::on_disk(KvStore),
             policies: Vec::new(),
@@ -65,13 +63,6 @@ impl NodeBuilder {
             vfs: RealVfs::shared(),
             network: NetworkInterfaces::default(),
         }
-    }
-
-    /// Sets the settings that [`Config`] does not contain. The node validates them at start.
-    #[must_use]
-    pub fn settings(mut self, settings: Settings) -> Self {
-        self.settings = settings;
-        self
     }
 
     /// Declares that the data directory is temporary and will not outlive the node. Transfers then

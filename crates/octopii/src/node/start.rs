@@ -31,7 +31,6 @@ use crate::certificates::issuing::{self, CertificateIssuer, IssuedCertificatesFi
 use crate::certificates::joining::join_into;
 use crate::certificates::rotation::{IdentityLocation, IdentityRotator};
 use crate::certificates::{http_tokens, revocation};
-use crate::config::EndpointSettings;
 use crate::data_dir::DataDir;
 use crate::data_dir::membership_record::MembershipRecord;
 use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
@@ -42,7 +41,7 @@ use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::release::replicator::ReleaseReplicator;
 use crate::restored;
 use crate::service::builtins::BuiltinRouter;
-use crate::{Config, IdentitySource, OctopiiRuntime, Settings, method_classes, service};
+use crate::{Config, IdentitySource, OctopiiRuntime, method_classes, service};
 
 /// Reason why a layer can take its kind of streams.
 const FRESH: &str = "the endpoint is new";
@@ -78,7 +77,6 @@ async fn start(
     let members_given = !builder.config.members.is_empty();
     let (disk, shares) = prepare(executor, &mut builder).await?;
     let NodeBuilder {
-        settings,
         mut router,
         state_machine,
         policies,
@@ -91,20 +89,18 @@ async fn start(
     warn_of_reserved_names(&router);
     router.classify(method_classes::class_of);
     let mut router = BuiltinRouter::new(router);
-    let endpoint = bind(executor, &disk, &settings.endpoint, network.tunnels).await?;
-    adopt_restored(&endpoint, &vfs, &disk, &settings).await?;
+    let endpoint = bind(executor, &disk, network.tunnels).await?;
+    adopt_restored(&endpoint, &vfs, &disk).await?;
     let (transfer, inbox) = start_transfers(&endpoint, &vfs, &disk, builder.is_temporary);
-    transfer.set_max_unfinished_memory(settings.transfer.max_unfinished_memory);
     policies.into_iter().for_each(|install| install(&transfer));
     let fetch_slots = disk.config.transfer.max_incoming;
     let fetch_receiver = FetchReceiver::install(&transfer, &vfs, fetch_slots, endpoint.monitor());
     let shares = serve::register(&mut router, &endpoint, &transfer, &vfs, shares);
     let messenger = Messenger::start(&endpoint, disk.config.messages.clone()).expect(FRESH);
-    let advertised = settings.advertise.as_ref();
-    let consensus =
-        start_consensus(&endpoint, &transfer, &vfs, &disk, state_machine, advertised).await?;
+    let consensus = start_consensus(&endpoint, &transfer, &vfs, &disk, state_machine).await?;
     router.admit_members(consensus.as_ref());
     let DiskState { config, mut data_dir, wal, issuer, .. } = disk;
+    let advertised = config.advertise.as_ref();
     let listens = endpoint.local_addr();
     // An address at which no member reaches this node must not be used again at the next start.
     if consensus
@@ -113,9 +109,9 @@ async fn start(
     {
         data_dir = record_start(executor, &vfs, data_dir, &config, listens.port()).await;
     }
-    let rpc = method_classes::rpc_client(&endpoint, &settings.client);
+    let rpc = method_classes::rpc_client(&endpoint, &config.client);
     let publisher =
-        consensus.as_ref().map(|consensus| WatchPublisher::new(consensus, settings.watches.max));
+        consensus.as_ref().map(|consensus| WatchPublisher::new(consensus, config.watches.max));
     service::register(&mut router, &endpoint, publisher.as_ref());
     service::health::register(&mut router, &endpoint, consensus.as_ref(), &vfs, &data_dir.path);
     http_tokens::register(&mut router, consensus.as_ref());
@@ -127,7 +123,7 @@ async fn start(
             &endpoint,
             &transfers,
             &data_dir.path,
-            &settings.releases,
+            &config.releases,
         )
     });
     revocation::register(&mut router, &endpoint, issuer.as_ref());
@@ -148,9 +144,9 @@ async fn start(
     });
     let server = Server::spawn(&endpoint, StreamKind::Rpc, router.finish(), config.rpc.clone())
         .expect(FRESH);
-    let members = initial_members(&config, &settings, consensus.as_ref());
+    let members = initial_members(&config, consensus.as_ref());
     let must_wait = members.len() == 1 && !uses_local_authority(&config);
-    let advertiser = advertiser(&config, &settings, consensus.as_ref(), &endpoint, &rpc);
+    let advertiser = advertiser(&config, consensus.as_ref(), &endpoint, &rpc);
     let record = membership_record(&vfs, &config, &data_dir.identity);
     if !forms_again
         && let Some((consensus, record)) = consensus.as_ref().zip(record.clone())
@@ -164,8 +160,9 @@ async fn start(
     let is_lasting = consensus.is_some() || !matches!(config.identity, IdentitySource::Identity(_));
     let following_renewals = is_lasting.then(|| rotation.follow_renewals());
     let parts = NodeParts {
+        advertised: config.advertise.clone(),
+        feed: Feed::new(config.watches.buffer),
         config,
-        advertised: settings.advertise,
         started: SystemTime::now(),
         vfs,
         measuring_disk: Arc::default(),
@@ -178,7 +175,6 @@ async fn start(
         transfers,
         server,
         shares,
-        feed: Feed::new(settings.watches.buffer),
         publisher,
         consensus,
         messenger,
@@ -209,22 +205,19 @@ async fn prepare(
     builder: &mut NodeBuilder,
 ) -> Result<(DiskState, Shares), StartError> {
     let config = builder.config.clone();
-    let settings = builder.settings.clone();
     // These checks come first, so that an error costs neither the token nor the data directory.
     if let Some(id) =
         config.node_id.filter(|id| !config.members.is_empty() && !config.members.contains_key(id))
     {
         return Err(StartError::NotAMember(id));
     }
-    if let Some(addr) = &settings.advertise
+    if let Some(addr) = &config.advertise
         && (addr.port() == 0 || addr.ip().is_some_and(|addr| addr.ip().is_unspecified()))
     {
         return Err(StartError::NotAdvertisable(addr.clone()));
     }
-    let options = settings
-        .endpoint
-        .apply(config.profile_options())
-        .map_err(|error| error.into_bind_error())?;
+    let options =
+        config.endpoint.apply(config.profile_options()).map_err(|error| error.into_bind_error())?;
     let NetworkInterfaces { socket, rng_seed, resolver, admission, .. } = builder.network.clone();
     let options = EndpointOptions { socket, rng_seed, resolver, admission, ..options };
     let vfs = Arc::clone(&builder.vfs);
@@ -235,13 +228,13 @@ async fn prepare(
         if config.consensus && token.role() != PeerRole::Member {
             return Err(JoinClusterError::RoleNotPermitted { role: token.role() }.into());
         }
-        join_into(executor, &builder.vfs, &config.data_dir, token, settings.endpoint.transport)
+        join_into(executor, &builder.vfs, &config.data_dir, token, config.endpoint.transport)
             .await?;
     }
     let vfs = Arc::clone(&builder.vfs);
     let simulated = executor.is_simulated();
     let forms_again = builder.forms_again;
-    let opening = move || open_disk(&vfs, config, &settings, options, simulated, forms_again);
+    let opening = move || open_disk(&vfs, config, options, simulated, forms_again);
     let mut disk = executor.blocking(opening).await?;
     if let Some(revocations) = builder.network.revocations.take() {
         disk.endpoint.revocations = revocations.stored;
@@ -254,9 +247,9 @@ async fn prepare(
 async fn bind(
     executor: &Executor,
     disk: &DiskState,
-    settings: &EndpointSettings,
     via: Option<Tunnels>,
 ) -> Result<Endpoint, StartError> {
+    let settings = &disk.config.endpoint;
     let bind = |options| {
         let endpoint =
             Endpoint::bind_with_tunnels(executor, &disk.data_dir.identity, options, via.clone())?;
@@ -304,7 +297,6 @@ async fn start_consensus(
     vfs: &Arc<dyn Vfs>,
     disk: &DiskState,
     state_machine: AnyStateMachine,
-    advertised: Option<&Address>,
 ) -> Result<Option<Consensus>, StartError> {
     let Some(wal) = &disk.wal else { return Ok(None) };
     let options = ConsensusOptions {
@@ -318,6 +310,7 @@ async fn start_consensus(
     };
     let node = endpoint.node_id();
     let listens = endpoint.local_addr();
+    let advertised = disk.config.advertise.as_ref();
     let elsewhere =
         disk.config.members.get(&node).filter(|at| !is_reachable_at(listens, at, advertised));
     let error = match (Consensus::start(options).await, elsewhere) {
@@ -408,12 +401,8 @@ async fn record_start(
 
 /// Returns the members with which the node forms a cluster. With `no_form`, a blank node waits to
 /// be added instead.
-fn initial_members(
-    config: &Config,
-    settings: &Settings,
-    consensus: Option<&Consensus>,
-) -> BTreeMap<NodeId, Address> {
-    let waits = settings.no_form && consensus.is_some_and(|own| own.status().members.is_empty());
+fn initial_members(config: &Config, consensus: Option<&Consensus>) -> BTreeMap<NodeId, Address> {
+    let waits = config.no_form && consensus.is_some_and(|own| own.status().members.is_empty());
     if waits { BTreeMap::new() } else { config.members.clone() }
 }
 
@@ -435,26 +424,24 @@ async fn adopt_restored(
     endpoint: &Endpoint,
     vfs: &Arc<dyn Vfs>,
     disk: &DiskState,
-    settings: &Settings,
 ) -> Result<(), StartError> {
     if !disk.config.consensus {
         return Ok(());
     }
     let authority = disk.issuer.as_deref().map(CertificateIssuer::authority);
-    let releases = settings.releases.dir.clone();
+    let releases = disk.config.releases.dir.clone();
     Ok(restored::adopt(endpoint, vfs, &disk.data_dir.path, authority, releases).await?)
 }
 
 /// Returns `None` unless the node is a member with an address to advertise.
 fn advertiser(
     config: &Config,
-    settings: &Settings,
     consensus: Option<&Consensus>,
     endpoint: &Endpoint,
     rpc: &RpcClient,
 ) -> Option<AddressAdvertiser> {
     Some(AddressAdvertiser {
-        addr: settings.advertise.clone()?,
+        addr: config.advertise.clone()?,
         consensus: consensus?.clone(),
         endpoint: endpoint.clone(),
         rpc: rpc.clone(),
@@ -484,7 +471,6 @@ struct DiskState {
 fn open_disk(
     vfs: &Arc<dyn Vfs>,
     mut config: Config,
-    settings: &Settings,
     endpoint: EndpointOptions,
     simulated: bool,
     forms_again: bool,
@@ -500,7 +486,7 @@ fn open_disk(
     }
     let has_token = matches!(config.identity, IdentitySource::Token(_));
     let is_new = config.consensus && !has_token && !data_dir.has_log();
-    if settings.no_form && is_new {
+    if config.no_form && is_new {
         return Err(StartError::NoMemberData(config.data_dir));
     }
     // With other initial members, only their answers tell whether the node would form a cluster.
@@ -513,15 +499,13 @@ fn open_disk(
         return Err(StartError::Formation(BootstrapError::FormedBefore { node }));
     }
     if let (Some(addr), Some(listed)) =
-        (&settings.advertise, config.members.get_mut(&data_dir.node_id()))
+        (&config.advertise, config.members.get_mut(&data_dir.node_id()))
     {
         *listed = addr.clone();
     }
     let mut data_dir = data_dir.assign_to_node(vfs)?;
     let issuer = match config.authority.as_ref().zip(data_dir.authority.take()) {
-        Some((path, authority)) => {
-            Some(issuer(vfs, &config, settings, path, authority, &data_dir)?)
-        }
+        Some((path, authority)) => Some(issuer(vfs, &config, path, authority, &data_dir)?),
         None => None,
     };
     let reset_secret = data_dir.reset_secret(&**vfs)?;
@@ -550,7 +534,7 @@ fn open_disk(
         committer: if simulated { Committer::Caller } else { Committer::Thread },
         ..WalOptions::default()
     };
-    let wal = data_dir.open_log(settings.wal.apply(options))?;
+    let wal = data_dir.open_log(config.wal.apply(options))?;
     let alone_at = if config.members.len() == 1 { config.members.values().next() } else { None };
     adopt_backup(&wal, &**vfs, &data_dir.path.join("state"), alone_at)?;
     Ok(DiskState { config, data_dir, wal: Some(wal), issuer, endpoint })
@@ -559,7 +543,6 @@ fn open_disk(
 fn issuer(
     vfs: &Arc<dyn Vfs>,
     config: &Config,
-    settings: &Settings,
     path: &Path,
     authority: ClusterAuthority,
     data_dir: &DataDir,
@@ -573,7 +556,7 @@ fn issuer(
     let issued = IssuedCertificatesFile::open(data_dir.file(vfs, "issued"))?;
     let mut taken_ids: Vec<_> = config.members.keys().copied().collect();
     taken_ids.push(identity.node_id());
-    let addresses = match settings.advertise.as_ref().or(config.members.get(&identity.node_id())) {
+    let addresses = match config.advertise.as_ref().or(config.members.get(&identity.node_id())) {
         Some(addr) => vec![addr.to_string()],
         None if config.bind.ip().is_unspecified() || config.bind.port() == 0 => Vec::new(),
         None => vec![config.bind.to_string()],

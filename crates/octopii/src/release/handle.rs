@@ -19,7 +19,7 @@ use super::status::Release;
 use crate::release::exchange::call::{OnProgress, is_transient};
 use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::release::protocol::{Read, View};
-use crate::{Client, OctopiiNode, Settings};
+use crate::{Client, Config, OctopiiNode};
 
 /// Interval of the renewals of a pin or a follower. Their leases last 30 s.
 pub(super) const RENEWAL: Duration = Duration::from_secs(8);
@@ -96,7 +96,7 @@ impl OctopiiNode {
             parts.endpoint.clone(),
             vec![own.into()],
             timeout,
-            &Settings::default(),
+            &Config::default(),
         );
         client.is_own_node = true;
         Releases {

@@ -38,7 +38,7 @@ use crate::release::local::repository::{VersionRepository, installed};
 use crate::release::requests::WantedVersion;
 use crate::service::builtins::BuiltinRouter;
 use crate::service::{change_status, query_status};
-use crate::{Client, Settings};
+use crate::{Client, Config};
 
 /// Interval in which a member compares its directories with records that have not changed.
 const INSPECTION: Duration = Duration::from_secs(60);
@@ -390,7 +390,7 @@ impl ReleaseReplicator {
         };
         let holders = known.holders.iter().filter_map(|(node, _)| address(*node)).collect();
         let client =
-            Client::on_endpoint(self.endpoint.clone(), holders, DIAL_TIMEOUT, &Settings::default());
+            Client::on_endpoint(self.endpoint.clone(), holders, DIAL_TIMEOUT, &Config::default());
         let (room, _claim) = self.claim_room(&content).await;
         client
             .obtain(

@@ -25,9 +25,10 @@ pub use self::error::PairingError;
 use self::message::PairingMessage;
 use self::node::{own_key, start};
 use crate::client::has_ipv6;
+use crate::config::EndpointSettings;
 use crate::data_dir::local_authority::state_dir;
 use crate::node::inbox::INBOX;
-use crate::{OctopiiNode, OctopiiRuntime, Settings, StartError};
+use crate::{OctopiiNode, OctopiiRuntime, StartError};
 
 /// One of two machines that a [`Ticket`] connects. No cluster and no identity files are necessary.
 ///
@@ -83,6 +84,15 @@ pub struct PairingOptions {
     /// [`state_dir`](crate::identity::state_dir). Without a directory, another process can neither
     /// use the same ticket again nor resume transfers.
     pub state_dir: Option<PathBuf>,
+    /// Addresses of a port that is forwarded to the issuer. The ticket contains them, and the
+    /// addresses of the issuer if it listens on the same port. Default: none.
+    ///
+    /// A ticket has one port: that of the first address, where 0 stands for the issuer's. Without
+    /// [`bind`](Self::bind), the issuer fails if port 4710 is in use, because a random port would
+    /// not be forwarded.
+    pub advertised: Vec<SocketAddr>,
+    /// Settings of the connections, such as `tcp` for the issuer and `transport` for the holder.
+    pub endpoint: EndpointSettings,
 }
 
 impl Default for PairingOptions {
@@ -92,6 +102,8 @@ impl Default for PairingOptions {
             lifetime: Duration::from_secs(3600),
             reusable: false,
             state_dir: state_dir().ok(),
+            advertised: Vec::new(),
+            endpoint: EndpointSettings::default(),
         }
     }
 }
@@ -141,45 +153,8 @@ impl Pairing {
         permits: TicketUse,
         options: PairingOptions,
     ) -> Result<Self, PairingError> {
-        Self::issue_advertised(runtime, permits, options, &[]).await
-    }
-
-    /// Like [`issue`](Self::issue), for a machine that is reached through a forwarded port. The
-    /// ticket contains the `advertised` addresses, and the addresses of this machine if it listens
-    /// on the same port.
-    ///
-    /// A ticket has one port: the port of the first address, where 0 stands for the port of this
-    /// machine. Without [`PairingOptions::bind`], fails if port 4710 is in use, because a random
-    /// port would not be forwarded. Cancel-safe.
-    pub async fn issue_advertised(
-        runtime: &OctopiiRuntime,
-        permits: TicketUse,
-        options: PairingOptions,
-        advertised: &[SocketAddr],
-    ) -> Result<Self, PairingError> {
-        Self::issue_with(runtime, permits, options, advertised, &Settings::default()).await
-    }
-
-    /// Like [`issue_advertised`](Self::issue_advertised), with settings for the node, such as
-    /// `endpoint.tcp`.
-    pub async fn issue_with(
-        runtime: &OctopiiRuntime,
-        permits: TicketUse,
-        options: PairingOptions,
-        advertised: &[SocketAddr],
-        settings: &Settings,
-    ) -> Result<Self, PairingError> {
         let lifetime = (!options.reusable).then_some(options.lifetime);
-        Self::issue_for(
-            lifetime,
-            runtime,
-            permits,
-            options,
-            advertised,
-            settings,
-            RealVfs::shared(),
-        )
-        .await
+        Self::issue_for(lifetime, runtime, permits, options, RealVfs::shared()).await
     }
 
     /// Issues a ticket that expires after `lifetime`, even if it is reusable. For the command; no
@@ -191,8 +166,6 @@ impl Pairing {
         runtime: &OctopiiRuntime,
         permits: TicketUse,
         options: PairingOptions,
-        advertised: &[SocketAddr],
-        settings: &Settings,
         vfs: Arc<dyn Vfs>,
     ) -> Result<Self, PairingError> {
         let key = own_key(runtime, &options).await?;
@@ -204,13 +177,13 @@ impl Pairing {
             if has_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
         let start_at = |bind| {
             let authority = Some(Arc::clone(&authority));
-            start(runtime, &identity, bind, &options, settings, Arc::clone(&vfs), authority)
+            start(runtime, &identity, bind, &options, Arc::clone(&vfs), authority)
         };
         let started = match options.bind {
             Some(bind) => start_at(bind).await,
             None => match start_at(SocketAddr::new(any, PORT)).await {
                 Err(PairingError::Start(StartError::Bind(e)))
-                    if e.is_in_use() && advertised.is_empty() =>
+                    if e.is_in_use() && options.advertised.is_empty() =>
                 {
                     start_at(SocketAddr::new(any, 0)).await
                 }
@@ -219,7 +192,7 @@ impl Pairing {
         };
         let (node, dir) = started?;
         let listens = node.local_addr();
-        let (port, addresses) = addresses::for_ticket(listens, advertised);
+        let (port, addresses) = addresses::for_ticket(listens, &options.advertised);
         let ticket = Ticket::generate(permits, authority.authority.hash(), port, &addresses)?;
         authority.ticket.get_or_init(|| ticket.verifier());
         // After the ticket has expired, refuses it for the same time again. A late machine then
@@ -236,21 +209,10 @@ impl Pairing {
         ticket: &Ticket,
         options: PairingOptions,
     ) -> Result<Self, PairingError> {
-        Self::join_with(runtime, ticket, options, &Settings::default()).await
+        Self::join_on(runtime, ticket, options, RealVfs::shared()).await
     }
 
-    /// Like [`join`](Self::join), with settings for the node, such as `endpoint.transport`.
-    #[compile_once]
-    pub async fn join_with(
-        runtime: &OctopiiRuntime,
-        ticket: &Ticket,
-        options: PairingOptions,
-        settings: &Settings,
-    ) -> Result<Self, PairingError> {
-        Self::join_on(runtime, ticket, options, settings, RealVfs::shared()).await
-    }
-
-    /// Like [`join_with`](Self::join_with), with a file system for the node. For the command; no
+    /// Like [`join`](Self::join), with a file system for the node. For the command; no
     /// part of the API.
     #[doc(hidden)]
     #[compile_once]
@@ -258,16 +220,15 @@ impl Pairing {
         runtime: &OctopiiRuntime,
         ticket: &Ticket,
         options: PairingOptions,
-        settings: &Settings,
         vfs: Arc<dyn Vfs>,
     ) -> Result<Self, PairingError> {
         let key = own_key(runtime, &options).await?;
-        let transport = settings.endpoint.transport;
+        let transport = options.endpoint.transport;
         let joined =
             join_with_ticket_over(transport, runtime.executor(), ticket, key, JOIN_TIMEOUT).await;
         let (identity, issuer) = joined.map_err(|e| PairingError::of_join(e, ticket))?;
         let bind = crate::client::client_bind_address(&[issuer]);
-        let (node, dir) = start(runtime, &identity, bind, &options, settings, vfs, None).await?;
+        let (node, dir) = start(runtime, &identity, bind, &options, vfs, None).await?;
         Ok(Self { node, ticket: ticket.clone(), role: PairingRole::Holder { issuer }, _dir: dir })
     }
 

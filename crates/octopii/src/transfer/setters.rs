@@ -186,7 +186,7 @@ impl<P> Transfer<All<P>> {
         /// The other transfers continue in the background. Their result is
         /// [`Unfinished`](super::TransferError::Unfinished), and
         /// [`with_remaining`](Self::with_remaining) can await them. A peer that is [too far
-        /// behind](super::TransferSettings::max_unfinished_memory) fails instead.
+        /// behind](super::TransferOptions::max_unfinished_memory) fails instead.
         quorum(peers: usize) => set_quorum(Some(peers));
         /// How a file reaches the peers. Default: peers relay files of at least 8 MiB to each
         /// other. Directories are always relayed.

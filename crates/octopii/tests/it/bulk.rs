@@ -5,31 +5,30 @@ use std::path::Path;
 
 use octopii::identity::ClusterAuthority;
 use octopii::transfer::{INBOX, InboxPolicy, SharedPath};
-use octopii::{Config, IdentitySource, OctopiiRuntime, Settings};
+use octopii::{Config, IdentitySource, OctopiiRuntime};
 
 use crate::fixture;
 
 /// Sends a file, and fetches its directory back. Returns the bytes that the first node has sent and
 /// received over TCP.
-fn send_and_fetch(change: impl Fn(&mut Settings)) -> [u64; 2] {
+fn send_and_fetch(change: impl Fn(&mut Config)) -> [u64; 2] {
     let home = tempfile::tempdir().unwrap();
     let path = |name: &str| home.path().join(name);
     let content = crate::fetch::content(3 << 20);
     fs::write(path("file"), &content).unwrap();
     fs::create_dir(path("inbox")).unwrap();
     let authority = ClusterAuthority::generate().unwrap();
-    let builder = |id, dir: &Path| {
+    let config = |id, dir: &Path| {
         let identity = IdentitySource::Identity(authority.issue(id).unwrap());
         let bind = "127.0.0.1:0".parse().unwrap();
-        fixture::builder(Config { bind, identity, consensus: false, ..Config::new(dir) })
+        Config { bind, identity, consensus: false, ..Config::new(dir) }
     };
-    let mut settings = Settings::default();
-    change(&mut settings);
+    let mut changed = config(2, &path("second"));
+    change(&mut changed);
     let runtime = OctopiiRuntime::new(2);
     runtime.block_on(Box::pin(async {
-        let first = builder(1, &path("first")).start(&runtime).await.unwrap();
-        let second = builder(2, &path("second"))
-            .settings(settings)
+        let first = fixture::builder(config(1, &path("first"))).start(&runtime).await.unwrap();
+        let second = fixture::builder(changed)
             .receive(INBOX, InboxPolicy::new(path("inbox")))
             .share_path(SharedPath::new(path("inbox")));
         let second = second.start(&runtime).await.unwrap();
@@ -48,7 +47,7 @@ fn send_and_fetch(change: impl Fn(&mut Settings)) -> [u64; 2] {
 
 #[test]
 fn port_of_one_node_serves_both_directions() {
-    let [sent, received] = send_and_fetch(|settings| settings.endpoint.tcp = true);
+    let [sent, received] = send_and_fetch(|config| config.endpoint.tcp = true);
     assert!(sent > 0 && received > 0, "{sent}, {received}");
 }
 
@@ -59,9 +58,9 @@ fn nodes_open_no_port_unasked() {
 
 #[test]
 fn setting_of_one_node_turns_bulk_connections_off() {
-    let moved = send_and_fetch(|settings| {
-        settings.endpoint.tcp = true;
-        settings.endpoint.bulk_tcp = false;
+    let moved = send_and_fetch(|config| {
+        config.endpoint.tcp = true;
+        config.endpoint.bulk_tcp = false;
     });
     assert_eq!(moved, [0, 0]);
 }

@@ -14,7 +14,7 @@ use octopii::kv::WatchError;
 use octopii::raft::{KvCommand, MembershipChange};
 use octopii::rpc::{Bincode, Codec, Context, ECHO, Router, ServerOptions};
 use octopii::vfs::RealVfs;
-use octopii::{Client, Code, Config, IdentitySource, OctopiiRuntime, Settings, Status};
+use octopii::{Client, Code, Config, IdentitySource, OctopiiRuntime, Status};
 use octopii_rpc::{Server, StreamKind};
 use octopii_testkit::{DEADLINE, eventually, loopback, simulated};
 use octopii_transport::{Endpoint, EndpointOptions, Resolve};
@@ -450,7 +450,7 @@ async fn each_address_of_a_name_is_a_node() {
     let identity = authority.issue_as(1 << 61, PeerRole::Client).unwrap();
     let endpoint = loopback::endpoint(&identity, options);
     let name = "store.test:4701".parse().unwrap();
-    let client = Client::on_endpoint(endpoint, vec![name], SOON, &Settings::default());
+    let client = Client::on_endpoint(endpoint, vec![name], SOON, &Config::default());
     assert_eq!(client.query("x".into()).await.unwrap(), "here");
 }
 
@@ -504,25 +504,20 @@ fn a_request_continues_over_tcp_when_udp_stops_after_an_earlier_request() {
 fn continue_over_tcp(has_asked: bool) {
     let (dir, runtime) = (tempfile::tempdir().unwrap(), OctopiiRuntime::new(1));
     runtime.block_on(Box::pin(async {
-        let (mut config, mut settings) =
-            (Config::new(dir.path().join("node")), Settings::default());
+        let mut config = Config::new(dir.path().join("node"));
         let addr = crate::free_address();
-        (config.bind, config.node_id, settings.endpoint.tcp) = (addr, Some(1), true);
+        (config.bind, config.node_id, config.endpoint.tcp) = (addr, Some(1), true);
         (config.identity, config.members) =
             (IdentitySource::LocalAuthority(dir.path().into()), [(1, addr.into())].into());
-        let node = fixture::builder(config).settings(settings).start(&runtime).await.unwrap();
+        let node = fixture::builder(config).start(&runtime).await.unwrap();
         node.kv().put("key", "0").await.unwrap();
         let identity =
             local_authority(&RealVfs, dir.path()).unwrap().issue_as(9, PeerRole::Client).unwrap();
 
         let endpoint =
             Endpoint::bind(node.executor(), &identity, EndpointOptions::default()).unwrap();
-        let client = Client::on_endpoint(
-            endpoint.clone(),
-            vec![addr.into()],
-            DEADLINE,
-            &Settings::default(),
-        );
+        let client =
+            Client::on_endpoint(endpoint.clone(), vec![addr.into()], DEADLINE, &Config::default());
         endpoint.connect(addr).await.unwrap();
         if has_asked {
             client.kv().put("key", "1").await.unwrap();

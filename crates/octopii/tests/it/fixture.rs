@@ -12,7 +12,7 @@ use std::time::Duration;
 use octopii::testing::{self, Cluster};
 use octopii::{
     Address, Client, Config, NodeBuilder, OctopiiNode, OctopiiRuntime, Replica, Replicated,
-    Settings, StartError,
+    StartError,
 };
 use octopii_testkit::{DEADLINE, eventually, loopback, world};
 use octopii_transport::{DatagramSocket, EndpointOptions, Identity};
@@ -50,7 +50,7 @@ pub(crate) fn client(
         return Client::new(&runtime(), identity, nodes, timeout).unwrap();
     }
     let endpoint = loopback::endpoint(identity, EndpointOptions::default());
-    Client::on_endpoint(endpoint, nodes, timeout, &Settings::default())
+    Client::on_endpoint(endpoint, nodes, timeout, &Config::default())
 }
 
 /// Lengthens the default timeouts that a busy machine can exceed on the real clock. Keeps the

@@ -10,7 +10,7 @@ use octopii::identity::{ClusterAuthority, PeerRole, local_authority};
 use octopii::kv::{KeyRange, KeyWatch, KvChange, WatchError};
 use octopii::rpc::{Context, ECHO, Router, ServerOptions};
 use octopii::vfs::RealVfs;
-use octopii::{Client, Code, IdentitySource, Kv, OctopiiNode, Settings, testing};
+use octopii::{Client, Code, IdentitySource, Kv, OctopiiNode, testing};
 use octopii_rpc::{Server, StreamKind};
 use octopii_testkit::{eventually, loopback, simulated};
 use octopii_transport::EndpointOptions;
@@ -27,20 +27,13 @@ struct Setup {
 
 /// Runs a test with nodes that serve `max` watches each.
 async fn with_nodes(count: usize, max: usize, test: impl AsyncFnOnce(&Setup)) {
-    let (configs, mut nodes, mut settings) =
-        (testing::configs(count), Vec::new(), Settings::default());
-    settings.watches.max = max;
+    let (configs, mut nodes) = (testing::configs(count), Vec::new());
     for mut config in configs.iter().cloned() {
+        config.watches.max = max;
         (config.raft.history_bytes, config.raft.request_timeout) = (4 << 20, PATIENCE);
         // A shutdown must not wait for the streams of watches.
         config.rpc.drain_timeout = 10 * PATIENCE;
-        nodes.push(
-            fixture::builder(config)
-                .settings(settings.clone())
-                .start(&fixture::runtime())
-                .await
-                .unwrap(),
-        );
+        nodes.push(fixture::builder(config).start(&fixture::runtime()).await.unwrap());
     }
     let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { panic!() };
     let setup = Setup { authority: local_authority(&RealVfs, dir).unwrap(), nodes };

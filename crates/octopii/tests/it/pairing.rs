@@ -8,7 +8,7 @@ use std::time::Duration;
 use octopii::transfer::{
     InboxPolicy, Pairing, PairingError, PairingOptions, Ticket, TicketUse, TreeInbox,
 };
-use octopii::{ChunkSource, OctopiiRuntime, Peer, Settings, TransferError, testing};
+use octopii::{ChunkSource, OctopiiRuntime, Peer, TransferError, testing};
 use octopii_testkit::eventually;
 use tempfile::{TempDir, tempdir};
 
@@ -255,11 +255,9 @@ fn a_side_that_only_sends_receives_nothing() {
 fn an_item_is_not_repeated_when_the_link_returns_to_udp() {
     let users = Users::new();
     users.runtime.block_on(Box::pin(async {
-        let (mut settings, options) = (Settings::default(), users.options("issuer"));
-        settings.endpoint.tcp = true;
-        let issuer = Pairing::issue_with(&users.runtime, TicketUse::Send, options, &[], &settings)
-            .await
-            .unwrap();
+        let mut options = users.options("issuer");
+        options.endpoint.tcp = true;
+        let issuer = Pairing::issue(&users.runtime, TicketUse::Send, options).await.unwrap();
         let holder = users.join("holder", issuer.ticket()).await.unwrap();
         testing::partition([issuer.node()], [holder.node()]);
         let has_tcp = || holder.node().connections().iter().any(|it| it.over_tcp);

@@ -18,7 +18,7 @@ use octopii::rpc::Servers;
 use octopii::rpc::{Context, ECHO, Requests, Router};
 use octopii::testing::{self, Configs};
 use octopii::transfer::Digest;
-use octopii::{ChunkSource, OctopiiNode, OctopiiRuntime, RuntimeOptions, Settings};
+use octopii::{ChunkSource, OctopiiNode, OctopiiRuntime, RuntimeOptions};
 use octopii_testkit::{eventually, seeds};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -141,14 +141,11 @@ impl World {
         router.register_client_stream("length", |_: Context, items: Requests<u64>| {
             items.count().map(Ok)
         });
-        let (mut config, mut settings) = (self.configs[at].clone(), Settings::default());
+        let mut config = self.configs[at].clone();
         (config.call_timeout, config.raft.request_timeout, config.rpc.drain_timeout) =
             (LIMIT, LIMIT, LIMIT / 10);
-        settings.endpoint.connect_timeout = Some(LIMIT);
-        let builder = OctopiiNode::builder(config)
-            .settings(settings)
-            .router(router)
-            .share(self.path("shared"));
+        config.endpoint.connect_timeout = Some(LIMIT);
+        let builder = OctopiiNode::builder(config).router(router).share(self.path("shared"));
         let node = soon("a start", builder.start(&self.runtime)).await.unwrap();
         self.nodes.lock().unwrap()[at] = Some(node.clone());
         let receiving = tokio::spawn(async move { while node.next_message().await.is_some() {} });

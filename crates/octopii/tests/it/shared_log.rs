@@ -1,7 +1,7 @@
 //! Tests of an application that keeps its own topics in the log of its node.
 
 use octopii::wal::Error;
-use octopii::{OctopiiNode, OctopiiRuntime, Settings};
+use octopii::{OctopiiNode, OctopiiRuntime};
 
 use crate::evolution::configs;
 
@@ -9,10 +9,9 @@ use crate::evolution::configs;
 fn application_cannot_change_the_topic_of_consensus() {
     let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
     runtime.block_on(async {
-        let mut settings = Settings::default();
-        settings.wal.segment_size = Some(1 << 20);
-        let start =
-            || OctopiiNode::builder(configs[0].clone()).settings(settings.clone()).start(&runtime);
+        let mut config = configs[0].clone();
+        config.wal.segment_size = Some(1 << 20);
+        let start = || OctopiiNode::start(config.clone(), &runtime);
         let node = start().await.unwrap();
         node.kv().put("key", "value").await.unwrap();
         let log = node.wal().unwrap().clone();

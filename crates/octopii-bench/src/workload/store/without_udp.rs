@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use octopii::identity::{ClusterAuthority, Identity};
 use octopii::vfs::{RealVfs, create_file_durable};
-use octopii::{ChunkSource, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+use octopii::{ChunkSource, Config, IdentitySource, OctopiiNode, OctopiiRuntime};
 use octopii_bench::Outcome;
 use octopii_bench::report::median;
 
@@ -122,7 +122,9 @@ async fn lead(runtime: &OctopiiRuntime, dir: &Path) -> Outcome<()> {
         IdentitySource::Identity(Identity::from_pem(&std::fs::read_to_string(dir.join("1.pem"))?)?);
     let members = (1..).zip(addresses.iter().map(|addr| (*addr).into())).collect();
     let config = Config { bind: addresses[0], identity, members, ..Config::new(dir.join("1")) };
-    let node = OctopiiNode::builder(config).settings(Settings::load(None)?).start(runtime).await?;
+    let node =
+        OctopiiNode::start(Config { endpoint: Config::load(None)?.endpoint, ..config }, runtime)
+            .await?;
     tokio::time::timeout(Duration::from_secs(60), node.joined()).await??;
     node.kv().put("key", "").await?;
     node.transfer_leader(1).await?;

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii::kv::{KeyRange, Lock};
-use octopii::{Code, Config, IdentitySource, Kv, OctopiiNode, OctopiiRuntime, Settings};
+use octopii::{Code, Config, IdentitySource, Kv, OctopiiNode, OctopiiRuntime};
 use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, Rng, Scenario, Trace, world};
 use octopii_transport::{ClusterAuthority, Identity};
@@ -110,10 +110,8 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome
         raft.election_timeout_max,
         raft.request_timeout,
     ] = [40, 50, 90, 300].map(Duration::from_millis);
-    let mut settings = Settings::default();
-    settings.wal.segment_size = Some(64 << 10);
+    config.wal.segment_size = Some(64 << 10);
     let node = OctopiiNode::builder(config)
-        .settings(settings)
         .vfs(machine.vfs())
         .socket(machine.bind(member::PORT).await?, machine.rng_seed("quic"))
         .disk_state_machine(RecordingStore {

@@ -4,7 +4,8 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii::{Client, Config, IdentitySource, NodeBuilder, OctopiiNode, OctopiiRuntime, Settings};
+use octopii::wal::WalSettings;
+use octopii::{Client, Config, IdentitySource, NodeBuilder, OctopiiNode, OctopiiRuntime};
 use octopii_testkit::Machine;
 use octopii_transport::{Address, DatagramSocket, Endpoint, EndpointOptions, Identity};
 use tracing_subscriber::filter::Targets;
@@ -26,10 +27,10 @@ pub(super) fn config(machine: &Machine, identity: Identity) -> Config {
     }
 }
 
-/// Returns settings that suit a simulated disk.
-pub(super) fn settings() -> Settings {
-    let mut settings = Settings::default();
-    settings.wal.segment_size = Some(64 << 10);
+/// Returns the settings of a log that suit a simulated disk.
+pub(super) fn small_log() -> WalSettings {
+    let mut settings = WalSettings::default();
+    settings.segment_size = Some(64 << 10);
     settings
 }
 
@@ -56,7 +57,7 @@ pub(super) async fn client(
         ..EndpointOptions::default()
     };
     let endpoint = Endpoint::bind(&machine.executor(), identity, options)?;
-    Ok(Client::on_endpoint(endpoint, nodes, Duration::from_secs(5), &Settings::default()))
+    Ok(Client::on_endpoint(endpoint, nodes, Duration::from_secs(5), &Config::default()))
 }
 
 /// Prints the steps of a scenario and the warnings of its nodes, which a failed seed shows.

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use octopii::{Client, Config, IdentitySource, Kv, OctopiiNode, OctopiiRuntime, Settings};
+use octopii::{Client, Config, IdentitySource, Kv, OctopiiNode, OctopiiRuntime};
 use octopii_raft::RaftConfig;
 use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, Rng, Scenario, Trace};
@@ -120,12 +120,12 @@ fn inject_fault(scenario: &mut Scenario, world: &World, rng: &mut Rng) {
     scenario.run_for(Duration::from_millis(rng.below(100)));
 }
 
-fn settings() -> Settings {
-    let mut settings = Settings::default();
-    settings.wal.segment_size = Some(64 << 10);
+fn small_buffers() -> Config {
+    let mut config = Config::new("/data");
+    config.wal.segment_size = Some(64 << 10);
     // Room for about four events.
-    settings.watches.buffer = 900;
-    settings
+    config.watches.buffer = 900;
+    config
 }
 
 async fn node(machine: Machine, identity: Identity, raft: RaftConfig, world: Rc<World>) -> Outcome {
@@ -138,10 +138,9 @@ async fn node(machine: Machine, identity: Identity, raft: RaftConfig, world: Rc<
             .collect(),
         identity: IdentitySource::Identity(identity),
         raft,
-        ..Config::new("/data")
+        ..small_buffers()
     };
     let builder = OctopiiNode::builder(config)
-        .settings(settings())
         .vfs(machine.vfs())
         .socket(machine.bind(PORT).await?, machine.rng_seed("quic"))
         .disk_state_machine(world.watches.store(&machine));
@@ -158,7 +157,7 @@ async fn client(machine: Machine, identity: Identity, world: Rc<World>) -> Outco
     };
     let endpoint = Endpoint::bind(&machine.executor(), &identity, options)?;
     let nodes = member::members(&machine).into_values().map(Into::into).collect();
-    let client = Client::on_endpoint(endpoint, nodes, Duration::from_secs(2), &settings());
+    let client = Client::on_endpoint(endpoint, nodes, Duration::from_secs(2), &small_buffers());
     work(&machine, &client.kv(), &world).await
 }
 

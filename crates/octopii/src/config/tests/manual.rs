@@ -13,8 +13,8 @@ use std::path::Path;
 use octopii_vfs::{RealVfs, Vfs, read_file};
 
 use super::{read, read_with};
+use crate::config::Config;
 use crate::config::keys::{KEYS, SettingKey};
-use crate::config::{Config, Settings};
 
 #[test]
 fn reference_page_is_current() {
@@ -38,8 +38,7 @@ fn reference_page_is_current() {
 
 #[test]
 fn timeouts_that_are_set_to_their_default_limit_the_total_time() {
-    let (config, _) =
-        read("rpc.request_timeout = '10s'\nmessages.receive_timeout = '10s'").unwrap();
+    let config = read("rpc.request_timeout = '10s'\nmessages.receive_timeout = '10s'").unwrap();
     for timeout in [config.rpc.request_timeout, config.messages.receive_timeout] {
         assert_ne!(timeout, crate::internal::ARRIVAL_PERIOD);
         assert_eq!(timeout.as_millis(), 10_000);
@@ -179,18 +178,18 @@ fn quantity(name: &str, value: &str) -> String {
 }
 
 /// Returns the value of each field as a node uses it, by the path of the field.
-fn fields((config, mut settings): (Config, Settings)) -> BTreeMap<String, String> {
-    let (endpoint, used) = (settings.endpoint.clone(), &mut settings.endpoint);
-    let endpoint = endpoint.apply(config.profile_options()).unwrap();
+fn fields(mut config: Config) -> BTreeMap<String, String> {
+    let endpoint = config.endpoint.apply(config.profile_options()).unwrap();
+    let used = &mut config.endpoint;
     (used.congestion, used.connect_timeout) =
         (Some(endpoint.congestion), Some(endpoint.connect_timeout));
     (used.keep_alive, used.idle_timeout) = (Some(endpoint.keep_alive), Some(endpoint.idle_timeout));
-    let (wal, used) = (settings.wal.apply(octopii_wal::Options::default()), &mut settings.wal);
+    let (wal, used) = (config.wal.apply(octopii_wal::Options::default()), &mut config.wal);
     (used.segment_size, used.max_entry) = (Some(wal.segment_size), Some(wal.max_entry));
     used.max_pending_bytes = Some(wal.max_pending_bytes);
     let (mut fields, mut path, mut last) =
         (BTreeMap::<String, String>::new(), Vec::new(), String::new());
-    for line in format!("{config:#?}\n{settings:#?}").lines() {
+    for line in format!("{config:#?}").lines() {
         let depth = (line.len() - line.trim_start().len()) / 4;
         let Some((name, value)) = line.trim().trim_end_matches(',').split_once(": ") else {
             // The content of `Some(…)`.

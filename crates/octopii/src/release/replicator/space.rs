@@ -17,7 +17,7 @@ use crate::release::local::removal::{AbandonedCopies, BLOCK, whole_size};
 use crate::release::local::repository::{VersionRepository, device};
 use crate::release::protocol::{Demand, Shortage};
 use crate::service::query_status;
-use crate::{Client, Settings};
+use crate::{Client, Config};
 
 /// Space that releases leave beyond the reserve of the store, so that the member does not become
 /// short of space.
@@ -153,7 +153,7 @@ impl ReleaseReplicator {
                 self.endpoint.clone(),
                 Vec::new(),
                 ASK_TIMEOUT,
-                &Settings::default(),
+                &Config::default(),
             );
             Box::pin(client.shortage_of(addr, demand)).await
         };

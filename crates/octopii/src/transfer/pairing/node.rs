@@ -16,7 +16,7 @@ use super::admission::TicketAuthority;
 use super::{PairingError, PairingOptions};
 use crate::data_dir::local_authority::user_key;
 use crate::node::inbox::INBOX;
-use crate::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+use crate::{Config, IdentitySource, OctopiiNode, OctopiiRuntime};
 
 pub(super) async fn own_key(
     runtime: &OctopiiRuntime,
@@ -36,7 +36,6 @@ pub(super) fn start<'a>(
     identity: &Identity,
     bind: SocketAddr,
     options: &PairingOptions,
-    settings: &Settings,
     vfs: Arc<dyn Vfs>,
     authority: Option<Arc<TicketAuthority>>,
 ) -> BoxFuture<'a, Result<(OctopiiNode, TempDir), PairingError>> {
@@ -49,7 +48,7 @@ pub(super) fn start<'a>(
         // this one.
         limits.handshakes = 0;
     }
-    let settings = settings.clone();
+    let endpoint = options.endpoint.clone();
     Box::pin(async move {
         let dir = runtime.executor().blocking(tempfile::tempdir).await;
         let dir = dir.map_err(PairingError::TemporaryDirectory)?;
@@ -59,10 +58,10 @@ pub(super) fn start<'a>(
             consensus: false,
             limits,
             transfer,
+            endpoint,
             ..Config::new(dir.path())
         };
-        let mut builder =
-            OctopiiNode::builder(config).settings(settings).vfs(vfs).temporary_data_dir();
+        let mut builder = OctopiiNode::builder(config).vfs(vfs).temporary_data_dir();
         if let Some(authority) = authority {
             builder = builder.admission(authority);
         }

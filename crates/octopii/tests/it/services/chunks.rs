@@ -124,9 +124,9 @@ async fn a_chunk_is_found_by_its_name_and_beside_a_search() {
 async fn retries_cover_the_first_dial_of_a_fetch() {
     let configs = testing::configs(2);
     let dir = site("content");
-    let mut impatient = octopii::Settings::default();
+    let mut impatient = alone(&configs[0]);
     impatient.endpoint.connect_timeout = Some(ms(300));
-    let builder = fixture::builder(alone(&configs[0])).settings(impatient);
+    let builder = fixture::builder(impatient);
     let node = builder.start(&fixture::runtime()).await.unwrap();
     let fetch = |peers: &[SocketAddr], name| {
         let to = configs[0].data_dir.with_extension(name);

@@ -49,14 +49,14 @@ async fn a_rolling_restart_leaves_no_call_on_its_own_stream_in_doubt() {
 
 async fn restart_under_load(has_lanes: bool) {
     let configs = testing::configs(2);
-    let mut settings = octopii::Settings::default();
-    settings.client.lanes = has_lanes;
+    let mut of_caller = alone(&configs[0]);
+    of_caller.client.lanes = has_lanes;
     // Calls after the shutdown fail with their dial, and so leave no doubt.
-    settings.endpoint.connect_timeout = Some(ms(200));
-    settings.client.retry.max_attempts = 1;
+    of_caller.endpoint.connect_timeout = Some(ms(200));
+    of_caller.client.retry.max_attempts = 1;
     let mut of_server = configs[1].clone();
     of_server.rpc.drain_timeout = SOON;
-    let builder = fixture::builder(alone(&configs[0])).settings(settings);
+    let builder = fixture::builder(of_caller);
     let caller = builder.start(&fixture::runtime()).await.unwrap();
     let mut doubts = Vec::new();
     for _ in 0..10 {

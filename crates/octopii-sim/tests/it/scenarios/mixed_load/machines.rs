@@ -50,10 +50,10 @@ async fn node(
     identity: Identity,
     world: Rc<World>,
 ) -> Outcome {
-    let config = config(&machine, identity, &world.plan.limits);
-    let mut settings = setup::settings();
-    settings.transfer.max_unfinished_memory = world.plan.limits.max_unfinished_memory as u64;
-    let builder = OctopiiNode::builder(config).settings(settings);
+    let mut config = config(&machine, identity, &world.plan.limits);
+    config.wal = setup::small_log();
+    config.transfer.max_unfinished_memory = world.plan.limits.max_unfinished_memory as u64;
+    let builder = OctopiiNode::builder(config);
     let handlers = HandlerGauges::default();
     let builder = consumers::install(builder, &machine, &world.phases(), &handlers)?;
     let uplink = (name == BRANCH).then_some(slow_link::UPLINK);

@@ -31,8 +31,8 @@ pub(super) async fn start_node(
     socket: Arc<dyn DatagramSocket>,
     raft: RaftConfig,
 ) -> Result<OctopiiNode, Box<dyn Error>> {
-    let config = Config { raft, ..setup::config(machine, identity) };
-    let builder = OctopiiNode::builder(config).settings(setup::settings());
+    let config = Config { raft, wal: setup::small_log(), ..setup::config(machine, identity) };
+    let builder = OctopiiNode::builder(config);
     setup::start(machine, builder, socket).await
 }
 
