@@ -1,7 +1,7 @@
 //! Two connected transfer services in this process.
 
 use octopii_bench::Outcome;
-use octopii_transfer::{Transfer, TransferOptions};
+use octopii_transfer::{Receipt, Source, Transfer, TransferOptions, TransferPlan};
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor};
 use octopii_wal::vfs::RealVfs;
 
@@ -30,6 +30,12 @@ impl Peers {
     pub(crate) async fn connect(&self) -> Outcome<()> {
         self.endpoints[0].connect(self.addr()).await?;
         Ok(())
+    }
+
+    /// Sends `source` with the purpose `bench`.
+    pub(crate) async fn send(&self, source: Source, mut plan: TransferPlan) -> Outcome<Receipt> {
+        plan.set_purpose("bench".to_owned());
+        Ok(self.sender.execute(source, vec![self.addr()], plan).await.remove(0)?)
     }
 
     /// Returns the address of the receiver.

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use octopii_bench::Outcome;
-use octopii_transfer::{ChunkSource, InboxPolicy, SendOptions, Transfer, TransferOptions};
+use octopii_transfer::{ChunkSource, InboxPolicy, Transfer, TransferOptions, TransferPlan};
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor, Identity};
 use octopii_wal::vfs::RealVfs;
 
@@ -78,10 +78,10 @@ impl Role {
                 seen.get_or_init(Instant::now);
             }
         });
-        let options = SendOptions { progress: Some(progress), ..SendOptions::new("bench") };
-        let results = transfer
-            .send_to_all(&ChunkSource::File(file.to_owned()), self.peers.clone(), options)
-            .await;
+        let mut plan = TransferPlan::push();
+        plan.set_purpose("bench".to_owned()).on_progress(progress);
+        let source = ChunkSource::File(file.to_owned());
+        let results = transfer.distribute_chunk(source, self.peers.clone(), plan).await;
         let seconds = begun.elapsed().as_secs_f64();
         let mut uploaded = 0;
         for (&peer, result) in self.peers.iter().zip(results) {

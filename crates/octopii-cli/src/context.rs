@@ -12,10 +12,11 @@ use octopii::internal::{temporary_config, transfer_options};
 use octopii::network::EndpointSettings;
 use octopii::network::client_bind_address;
 use octopii::release::Releases;
+use octopii::rpc::Advice;
 use octopii::transfer::display_path;
 use octopii::{
-    Address, Advice, Client, Code, Config, HttpSettings, IdentitySource, NodeBuilder, NodeId,
-    OctopiiNode, OctopiiRuntime,
+    Address, Client, Code, Config, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode,
+    OctopiiRuntime,
 };
 use octopii_http::internal::HttpPort;
 use octopii_http::{HttpError, HttpServer};

@@ -6,11 +6,11 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use octopii::identity::{Identity, PeerRole, read_identity};
+use octopii::identity::{ExternalIdentity, Identity, PeerRole, read_identity};
 use octopii::network::ConnectError;
 use octopii::transfer::display_path;
 use octopii::vfs::RealVfs;
-use octopii::{Address, Config, DataDirError, ExternalIdentity, IdentitySource, NodeId};
+use octopii::{Address, Config, DataDirError, IdentitySource, NodeId};
 
 use crate::exit::Failure;
 use crate::output::CommandLine;

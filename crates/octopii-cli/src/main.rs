@@ -7,7 +7,6 @@
 
 mod args;
 mod command;
-mod compat;
 mod context;
 mod delivery;
 mod exit;

@@ -3,8 +3,9 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use octopii::identity::JoinClusterError;
 use octopii::network::BindError;
-use octopii::{Config, DataDirError, HttpSettings, IdentitySource, JoinClusterError, StartError};
+use octopii::{Config, DataDirError, HttpSettings, IdentitySource, StartError};
 use octopii_http::HttpError;
 
 use crate::exit::Failure;

@@ -20,7 +20,6 @@
 //! API, on disk or on the wire.
 
 mod apply;
-mod compat;
 mod config;
 mod consensus;
 mod core;
@@ -42,8 +41,6 @@ mod stats;
 mod store;
 pub mod testing;
 
-#[doc(hidden)]
-pub use compat::*;
 pub use config::RaftConfig;
 pub use consensus::status::{MemberStatus, PeerProgress, Role, Status};
 pub use consensus::{Consensus, ConsensusOptions};

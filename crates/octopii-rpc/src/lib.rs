@@ -67,7 +67,6 @@
 mod call;
 mod client;
 mod codec;
-mod compat;
 mod diagnostic;
 mod evolution;
 #[cfg(any(test, feature = "fuzzing"))]

@@ -63,7 +63,6 @@
 
 mod brief_work;
 mod clock;
-mod compat;
 mod digest;
 mod directory;
 mod display;
@@ -91,11 +90,6 @@ mod tracker;
 mod tree_report;
 mod warnings;
 
-pub use compat::options::{
-    Distribution, EntryFn, Links, SendOptions, TransferResult, TreeOptions, TreeRequest,
-};
-#[doc(hidden)]
-pub use compat::*;
 pub use digest::{Digest, NotADigest};
 #[cfg(feature = "fuzzing")]
 pub use directory::decode_tree_message;
@@ -114,7 +108,7 @@ pub use plan::{INBOX, Topology, TransferPlan};
 pub use protocol::name::check_file_name;
 pub use protocol::name::{decode_name, encode_name};
 pub use protocol::{AckLevel, Acknowledgement, TransferStatus};
-pub use receipt::Receipt;
+pub use receipt::{Receipt, TransferResult};
 pub use receiver::pipe::Pipe;
 pub use receiver::policy::inbox::InboxPolicy;
 pub use receiver::policy::{Destination, Location, Offer, ReceivePolicy, ReceivedChunk};

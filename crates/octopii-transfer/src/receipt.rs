@@ -1,5 +1,6 @@
 //! Results of successful transfers.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -72,6 +73,38 @@ impl TransferError {
         match self {
             Self::Incomplete(report) => Ok(Receipt::from(*report)),
             other => Err(other),
+        }
+    }
+}
+
+/// Result of the transfer to one of several peers.
+#[derive(Debug, Clone)]
+pub struct TransferResult {
+    /// Address of the receiver.
+    pub peer: SocketAddr,
+    /// Whether the receiver has acknowledged the whole chunk.
+    pub success: bool,
+    /// Content bytes that the receiver has verified. On success, this is the size of the chunk.
+    pub bytes_transferred: u64,
+    /// Whether the receiver's digest of the chunk equals the sender's.
+    pub checksum_verified: bool,
+    /// Duration of the transfer, whether it succeeded or not.
+    pub duration: Duration,
+    /// Content bytes that this node has sent to the receiver, with repairs. Counted as sent:
+    /// compressed, or without pages of zeroes.
+    pub sent_bytes: u64,
+    /// Receipt of the transfer, if it succeeded.
+    pub receipt: Option<Receipt>,
+    /// Error of the transfer, if it failed.
+    pub error: Option<TransferError>,
+}
+
+impl TransferResult {
+    /// Returns the receipt or the error.
+    pub fn into_result(self) -> Result<Receipt, TransferError> {
+        match (self.receipt, self.error) {
+            (Some(receipt), _) => Ok(receipt),
+            (None, error) => Err(error.unwrap_or(TransferError::ShuttingDown)),
         }
     }
 }

@@ -24,7 +24,6 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::source::{ResolvedSource, Source};
-use crate::directory::sender::source_dir::SourceDir;
 use crate::directory::{self, IncomingTrees, TreePolicy};
 use crate::fanout::unfinished::UnfinishedTransfers;
 use crate::plan::class_of;
@@ -279,8 +278,11 @@ impl Transfer {
                     ];
                 }
                 (Ok(ResolvedSource::Directory(dir)), _) if plan.quorum.is_none() => {
-                    let peers = peers.into_iter().map(|addr| (addr, plan.clone())).collect();
-                    let reports = self.send_directory(dir, peers).await;
+                    let count = peers.len();
+                    let sending = Box::pin(directory::send_to_all(shared, dir, peers, plan));
+                    let reports = self.executor().run(sending).await;
+                    let stopped = || vec![Err(TransferError::ShuttingDown); count];
+                    let reports = reports.unwrap_or_else(stopped);
                     return reports.into_iter().map(|report| require_arrival(report?)).collect();
                 }
                 (Ok(ResolvedSource::Directory(_)), _) => {
@@ -322,21 +324,6 @@ impl Transfer {
                 };
             vec![Err(error); peers.len()]
         })
-    }
-
-    /// Sends a directory with a separate plan for each peer.
-    pub(crate) async fn send_directory(
-        &self,
-        dir: SourceDir,
-        peers: Vec<(SocketAddr, TransferPlan)>,
-    ) -> PeerResults<TreeReport> {
-        let count = peers.len();
-        let shared = peers.first().map_or_else(|| self.shared(), |(_, plan)| self.sender_for(plan));
-        let sending = Box::pin(directory::send_to_all(shared, dir, peers));
-        self.executor()
-            .run(sending)
-            .await
-            .unwrap_or_else(|| vec![Err(TransferError::ShuttingDown); count])
     }
 
     /// Runs a task on the executor of the service, so that the caller can run on any other.

@@ -22,7 +22,6 @@ mod address;
 mod arrival;
 mod backoff;
 mod bulk;
-mod compat;
 mod congestion;
 mod connection;
 mod endpoint;
@@ -43,8 +42,6 @@ mod work_class;
 
 pub use address::{Address, NotAnAddress};
 pub use backoff::Backoff;
-#[doc(hidden)]
-pub use compat::*;
 pub use congestion::load::LinkLoad;
 pub use congestion::profile::{Congestion, Profile};
 pub use connection::queue::{InFlight, RequestQueue};

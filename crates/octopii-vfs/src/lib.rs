@@ -17,7 +17,6 @@
 //! second one on Linux. With `posix-watch`, that includes its watcher.
 
 mod acl;
-mod compat;
 mod content;
 mod copy;
 mod dir;

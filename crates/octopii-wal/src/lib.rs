@@ -54,7 +54,6 @@
 extern crate self as octopii_wal;
 
 mod commit;
-mod compat;
 mod error;
 mod format;
 #[cfg(all(test, shuttle))]
@@ -67,8 +66,6 @@ mod sync;
 mod tools;
 
 pub use commit::reclaim::LaggingTopic;
-#[doc(hidden)]
-pub use compat::*;
 pub use error::{Damage, Error, OpenError};
 pub use log::append_future::AppendFuture;
 pub use log::batch::Batch;

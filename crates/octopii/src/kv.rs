@@ -237,21 +237,6 @@ impl Client {
     pub fn kv(&self) -> Kv {
         Kv { store: KvBackend::Remote(self.clone().into()), holder: None }
     }
-
-    /// Sets a key and returns its previous value.
-    pub async fn put(&self, key: &[u8], value: &[u8]) -> Result<Option<Vec<u8>>, Status> {
-        self.kv().replace(KvCommand::Put { key: key.to_vec(), value: value.to_vec() }).await
-    }
-
-    /// Removes a key and returns its previous value.
-    pub async fn delete(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Status> {
-        self.kv().delete(key).await
-    }
-
-    /// Reads a key, linearizably.
-    pub async fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Status> {
-        self.kv().get(key).await
-    }
 }
 
 /// Returns the consensus of a node, if its state machine is the store. After an error, nothing has

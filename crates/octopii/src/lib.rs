@@ -98,7 +98,6 @@ pub mod kv;
 mod certificates;
 mod client;
 mod cluster;
-mod compat;
 mod config;
 mod data_dir;
 mod error;
@@ -120,8 +119,6 @@ pub mod testing;
 
 pub use bytes::Bytes;
 pub use client::Client;
-#[doc(hidden)]
-pub use compat::*;
 pub use config::{
     Config, ConfigError, HttpSettings, IdentitySource, expand_home, parse_duration, parse_list,
     parse_size,
@@ -275,9 +272,6 @@ pub mod wal {
         Options, ReadyFuture, Salvage, SalvageError, SalvagedTopic, SegmentInfo, Stats, Tail,
         Ticket, Topic, TopicInfo, Verification, WriteAheadLog, dump, inspect, salvage, verify,
     };
-    // Earlier names, which stay like those in `compat.rs`.
-    #[doc(hidden)]
-    pub use octopii_wal::{Appending, Dumped, Laggard, Ready};
 
     pub use crate::config::WalSettings;
 }

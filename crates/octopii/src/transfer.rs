@@ -36,10 +36,10 @@ mod watch;
 pub use octopii_transfer::{
     AckLevel, Acknowledgement, ChunkSource, Depth, Destination, Digest, EntryError, EntryOutcome,
     Exclude, Existing, FailedEntry, FailureCode, FailureReason, InboxPolicy, Location, NotADigest,
-    Offer, Phase, Pipe, Progress, ProgressStream, Receipt, ReceivePolicy, ReceivedChunk,
-    ReceivedTree, Refusal, SourceError, Topology, TransferError, TransferId, TransferOptions,
-    TransferPlan, TransferResult, TransferStatus, TreeDestination, TreeInbox, TreeLimits,
-    TreeOffer, TreePolicy, TreeProgress, TreeReport, TreeRequest, TreeTerms, check_file_name,
+    Offer, Phase, Pipe, Progress, ProgressFn, ProgressStream, Receipt, ReceivePolicy,
+    ReceivedChunk, ReceivedTree, Refusal, SourceError, Topology, TransferError, TransferId,
+    TransferOptions, TransferPlan, TransferResult, TransferStatus, TreeDestination, TreeInbox,
+    TreeLimits, TreeOffer, TreePolicy, TreeProgress, TreeReport, TreeTerms, check_file_name,
     decode_name, display_path, display_text, encode_name,
 };
 pub use octopii_transport::{Ticket, TicketError, TicketUse};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use octopii_bench::Outcome;
 use octopii_bench::report::median;
-use octopii_transfer::{ChunkSource, InboxPolicy, Location, SendOptions, TransferOptions};
+use octopii_transfer::{ChunkSource, InboxPolicy, Location, TransferOptions, TransferPlan};
 
 use crate::peers::Peers;
 
@@ -75,13 +75,10 @@ async fn send(inbox: &Path, content: Bytes, limit: u64) -> Outcome<[f64; 2]> {
         }
     });
     let bytes = content.len() as f64;
-    let options = SendOptions {
-        rate_limit: NonZeroU64::new(limit),
-        progress: Some(progress),
-        ..SendOptions::new("bench")
-    };
+    let mut plan = TransferPlan::push();
+    plan.set_rate_limit(NonZeroU64::new(limit)).on_progress(progress);
     let begun = Instant::now();
-    peers.sender.send(peers.addr(), &ChunkSource::Memory(content), options).await?;
+    peers.send(ChunkSource::Memory(content).into(), plan).await?;
     let whole = bytes / begun.elapsed().as_secs_f64();
     let (first, last) =
         ends.lock().unwrap_or_else(PoisonError::into_inner).ok_or("no progress was reported")?;

@@ -10,7 +10,7 @@ use octopii_bench::{Outcome, raw_file};
 use octopii_sha256::internal::Sha256;
 use octopii_transfer::{
     ChunkSource, Destination, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, Refusal,
-    SendOptions, TransferOptions,
+    TransferOptions, TransferPlan,
 };
 use tokio::runtime::{Builder, Runtime};
 
@@ -197,7 +197,7 @@ async fn send_octopii(chunk: &ChunkSource, policy: impl ReceivePolicy) -> Outcom
     peers.receiver.receive("bench", policy);
     peers.connect().await?;
     let begun = (Instant::now(), cpu::seconds()?);
-    peers.sender.send(peers.addr(), chunk, SendOptions::new("bench")).await?;
+    peers.send(chunk.into(), TransferPlan::push()).await?;
     Cost::since(begun)
 }
 

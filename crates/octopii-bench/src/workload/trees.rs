@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use octopii_bench::Outcome;
 use octopii_bench::report::{compare, head};
-use octopii_transfer::{TransferOptions, TreeInbox, TreeOptions, TreeReport};
+use octopii_transfer::{TransferOptions, TransferPlan, TreeInbox};
 use tokio::runtime::Builder;
 
 use crate::peers::Peers;
@@ -103,9 +103,9 @@ fn send_octopii(source: &Path, inbox: &Path, stored: u64) -> Outcome<f64> {
         let peers = Peers::start(&TransferOptions::default())?;
         peers.receiver.receive_trees("bench", TreeInbox::new(inbox));
         let begun = Instant::now();
-        let report: TreeReport =
-            peers.sender.send_tree(peers.addr(), source, TreeOptions::new("bench")).await?;
+        let receipt = peers.send(source.into(), TransferPlan::push()).await?;
         let rate = rate(begun);
+        let report = receipt.tree.ok_or("the source is no directory")?;
         if !report.is_complete() || report.stored != stored {
             return Err(format!("unexpected report: {report:?}").into());
         }

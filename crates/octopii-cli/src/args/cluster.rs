@@ -279,7 +279,7 @@ pub(crate) enum ClusterCommand {
     },
     /// Create the files for replacing the cluster's certificate authority (CA). The command prints
     /// the steps for installing them
-    #[command(alias = "succeed", after_help = "docs/operations/identity.md describes the steps.")]
+    #[command(after_help = "docs/operations/identity.md describes the steps.")]
     ReplaceAuthority {
         /// File with the current certificate authority
         #[arg(long, value_name = "FILE", default_value = "octopii-authority.pem")]

@@ -4,16 +4,17 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::num::{NonZeroU64, NonZeroUsize};
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
 use octopii::release::Batch;
+use octopii::transfer::Existing;
 use octopii_ssh::internal::{CopiedLinks, HostPath};
 
 use super::http::HttpArgs;
 use super::patterns::{PatternArgs, SELECTION};
 use super::{Addresses, IdentityArgs, LOCAL_NODES, LinkPolicyArgs, SshArgs, TransportArgs, parse};
-use crate::compat::ExistingNames;
 
 // Headings in the help.
 pub(super) const DIRECTORIES: &str = "Directories";
@@ -348,4 +349,25 @@ pub(crate) struct RecvArgs {
     pub(crate) dial: TransportArgs,
     #[command(flatten)]
     pub(crate) http: HttpArgs,
+}
+
+/// Value of `recv --existing`. The words `own`, `update` and `fresh` affect only directories.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ExistingNames {
+    pub(crate) files: Existing,
+    pub(crate) directories: Existing,
+    pub(crate) is_fresh: bool,
+}
+
+impl FromStr for ExistingNames {
+    type Err = <Existing as FromStr>::Err;
+
+    fn from_str(word: &str) -> Result<Self, Self::Err> {
+        let (files, directories) = match word {
+            "own" | "fresh" => (Existing::KeepBoth, Existing::KeepBoth),
+            "update" => (Existing::KeepBoth, Existing::Replace),
+            _ => word.parse().map(|existing| (existing, existing))?,
+        };
+        Ok(Self { files, directories, is_fresh: word == "fresh" })
+    }
 }

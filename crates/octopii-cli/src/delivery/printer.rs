@@ -14,7 +14,6 @@ use octopii::{OctopiiNode, Receipt, TransferError};
 use octopii_send::internal::{ByteCounts, is_host, is_skipped};
 use serde_json::{Value, json};
 
-use crate::compat;
 use crate::exit::{Failure, one_line};
 use crate::output::log::ADVICE;
 use crate::output::{Output, WithFileName, bytes, counted};
@@ -83,7 +82,7 @@ impl ResultPrinter<'_> {
     ) -> Value {
         let ByteCounts { resumed, resent, verified, .. } = tally;
         let receipt = result.as_ref().ok();
-        let mut object = compat::sent_file(json!({
+        let mut object = json!({
             "peer": peer,
             "name": null,
             "success": result.is_ok(),
@@ -96,7 +95,7 @@ impl ResultPrinter<'_> {
             "level": receipt.map(|receipt| receipt.level.to_string()),
             "seconds": receipt.map_or(self.duration, |receipt| receipt.duration).as_secs_f64(),
             "error": null,
-        }))
+        })
         .with_name("path", self.path);
         if let Some(name) = receipt.and_then(|receipt| receipt.name.as_ref()) {
             object = object.with_name("name", name);
@@ -359,7 +358,7 @@ pub(crate) fn received_directory(
         format_args!(
             "{path}  {files} ({size}), {unchanged} unchanged, {failed} not received, from node {from}"
         ),
-        &compat::received_directory(object, report),
+        &object,
     );
 }
 
@@ -517,5 +516,5 @@ fn directory_object(peer: &str, report: &TreeReport, dry_run: bool) -> Value {
         "seconds": report.duration.as_secs_f64(),
         "error": null,
     });
-    compat::sent_directory(counts(report, object).with_name("name", &report.name), report)
+    counts(report, object).with_name("name", &report.name)
 }

@@ -91,8 +91,9 @@ impl ProcessCluster {
     /// Checks that one node returns the expected value of every key.
     fn check(&self, runtime: &OctopiiRuntime, node: u64, expected: &BTreeMap<String, String>) {
         let client = self.client(runtime, vec![self.addresses[&node]]);
+        let kv = client.kv();
         for batch in Vec::from_iter(expected).chunks(32) {
-            let reads = batch.iter().map(|(key, _)| client.get(key.as_bytes()));
+            let reads = batch.iter().map(|(key, _)| kv.get(key.as_bytes()));
             for ((key, value), found) in batch.iter().zip(runtime.block_on(join_all(reads))) {
                 assert_eq!(
                     found.unwrap().as_deref(),
@@ -115,7 +116,7 @@ fn stream_of_puts(
         let mut n = 0;
         while !stop.load(Ordering::Relaxed) {
             let (key, value) = (format!("stream{n:06}"), n.to_string());
-            if client.put(key.as_bytes(), value.as_bytes()).await.is_ok() {
+            if client.kv().put(key.as_bytes(), value.as_bytes()).await.is_ok() {
                 acknowledged.lock().unwrap().insert(key, value);
             }
             n += 1;

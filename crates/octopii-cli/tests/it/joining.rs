@@ -222,7 +222,7 @@ fn authority_is_replaced_in_a_running_cluster() {
     for step in &steps {
         issue(step, &format!("by-{step}"));
     }
-    failed(&cluster.home.run(&["cluster", "succeed"]), 1, "exists");
+    failed(&cluster.home.run(&["cluster", "replace-authority"]), 1, "exists");
     for step in steps {
         cluster.node.kill();
         cluster.node = IssuingCluster::start_with(&cluster.home, &cluster.first, step);

@@ -173,10 +173,7 @@ fn a_backup_brings_back_releases_and_revocations() {
     site.ok("cluster backup bare --no-releases");
     site.lose(1);
     let bare = site.run("cluster restore bare --data-dir other");
-    assert!(
-        stderr(&bare).contains("the backup lacks the files of version"),
-        "{bare:?}"
-    );
+    assert!(stderr(&bare).contains("the backup lacks the files of version"), "{bare:?}");
 
     let path = site.home.path().join("backup");
     fs::write(&path, &backup.stdout[..backup.stdout.len() - 1000]).unwrap();

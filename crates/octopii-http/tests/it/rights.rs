@@ -94,13 +94,13 @@ async fn every_part_of_a_request_stays_within_the_prefixes() {
     let client = fixture.client(&fixture.limited(10, "prefix=app/,prefix=locks/app/"));
     let (kv, own) = (client.kv(), fixture.node().kv());
     own.put("secret", "1").await.unwrap();
-    client.put(b"app/a", b"1").await.unwrap();
+    client.kv().put(b"app/a", b"1").await.unwrap();
     assert!(kv.compare_and_set("app/a", Some(b"1"), Some(b"2")).await.unwrap());
     assert_eq!(kv.entry("app/a").await.unwrap().1.unwrap().value, b"2");
     assert_eq!(kv.delete("app/a").await.unwrap().unwrap(), b"2");
     client.query(KeyRange::prefix("app/").page_end_query()).await.unwrap();
 
-    denied(client.put(b"secret", b"2").await);
+    denied(client.kv().put(b"secret", b"2").await);
     denied(kv.delete("secret").await);
     denied(kv.compare_and_set("secret", Some(b"1"), None).await);
     denied(kv.entry("secret").await);
@@ -161,7 +161,7 @@ async fn leases_and_locks_belong_to_their_certificate() {
         denied(rival.lock_by_lease("app/new", id, Duration::ZERO).await);
     }
     denied(rival.put("app/held", "2").await);
-    denied(other.put(b"app/held", b"2").await);
+    denied(other.kv().put(b"app/held", b"2").await);
     denied(rival.delete("app/held").await);
     denied(rival.compare_and_set("app/held", Some(b"1"), None).await);
     denied(rival.delete_range("app/").await);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryFutureExt};
 use octopii_rpc::{Code, Status};
-use octopii_transfer::{AckLevel, SendOptions};
+use octopii_transfer::{AckLevel, Source, TransferError, TransferPlan};
 use octopii_transport::{EventKind, NodeId};
 use openraft::errors::RPCError;
 use openraft::network::{RPCOption, RPCTypes};
@@ -244,17 +244,17 @@ impl MemberNetwork {
             }
             writer.shutdown().await
         };
-        let options = SendOptions {
-            timeout: Some(self.config.snapshot_timeout),
-            rate_limit: NonZeroU64::new(self.config.snapshot_rate),
+        let mut plan = TransferPlan::push();
+        plan.set_purpose(SNAPSHOT_PURPOSE.to_owned())
+            .set_timeout(Some(self.config.snapshot_timeout))
+            .set_rate_limit(NonZeroU64::new(self.config.snapshot_rate))
             // Another node may take over the address at any time. It must not receive the state.
-            node: Some(to),
+            .set_node_id(Some(to))
             // The receiver syncs the files that it keeps.
-            ack: Some(AckLevel::Verified),
-            ..SendOptions::new(SNAPSHOT_PURPOSE)
-        };
+            .set_ack(Some(AckLevel::Verified));
         let sending = async {
-            self.transfer.send_stream(addr, reader, options).await.map_err(io::Error::other)
+            let mut results = self.transfer.execute(Source::stream(reader), vec![addr], plan).await;
+            results.pop().unwrap_or(Err(TransferError::ShuttingDown)).map_err(io::Error::other)
         };
         let ((), receipt) = tokio::try_join!(reading, sending)?;
         Ok(receipt.digest.0)

@@ -3,7 +3,7 @@
 use octopii_raft::RaftConfig;
 use octopii_rpc::{Client, Code, Status, StreamKind};
 use octopii_testkit::{DEADLINE, SimDisk, loopback, simulated};
-use octopii_transfer::{ChunkSource, SendOptions, Transfer, TransferOptions};
+use octopii_transfer::{ChunkSource, Transfer, TransferOptions, TransferPlan};
 use octopii_transport::{Endpoint, EndpointOptions};
 use serde::{Deserialize, Serialize};
 
@@ -233,8 +233,7 @@ async fn damaged_snapshots_are_refused() {
         Transfer::start(&endpoint, SimDisk::new(0).vfs(), TransferOptions::default()).unwrap();
     let victim = &attack.nodes[attack.victim()];
     let chunk = ChunkSource::Memory(bytes::Bytes::from_static(b"OCTOSNAP and no content"));
-    let receipt =
-        transfer.send(victim.addr(), &chunk, SendOptions::new("raft-snapshot")).await.unwrap();
+    let receipt = send_snapshot(&transfer, victim.addr(), &chunk).await.unwrap();
 
     let vote = Vote { term: 1000, node: own, committed: true };
     let last = Some(LogId { term: 1, node: own, index: 5000 });
@@ -251,7 +250,7 @@ async fn damaged_snapshots_are_refused() {
     );
 
     // The file of a replaced leader is not even read.
-    transfer.send(victim.addr(), &chunk, SendOptions::new("raft-snapshot")).await.unwrap();
+    send_snapshot(&transfer, victim.addr(), &chunk).await.unwrap();
     let (_, (vote, ..)) = &mut request;
     vote.term = 0;
     let newer =
@@ -307,4 +306,14 @@ async fn stopped_node_does_not_report_its_vote() {
     assert!(ask().await.unwrap().is_some());
     victim.consensus.shutdown().await;
     assert!(ask().await.is_err());
+}
+
+async fn send_snapshot(
+    transfer: &Transfer,
+    to: std::net::SocketAddr,
+    chunk: &ChunkSource,
+) -> Result<octopii_transfer::Receipt, octopii_transfer::TransferError> {
+    let mut plan = TransferPlan::push();
+    plan.set_purpose("raft-snapshot".to_owned());
+    transfer.execute(chunk.into(), vec![to], plan).await.remove(0)
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario, Uplink};
 use octopii_transfer::{
-    ChunkSource, Destination, Offer, ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Transfer,
-    TransferOptions,
+    ChunkSource, Destination, Offer, ReceivePolicy, ReceivedChunk, Refusal, Transfer,
+    TransferOptions, TransferPlan,
 };
 use octopii_transport::{
     ClusterAuthority, Congestion, Endpoint, EndpointOptions, Identity, StreamKind,
@@ -183,7 +183,9 @@ impl Link {
         });
         let source = ChunkSource::Memory(vec![7; usize::try_from(self.bytes)?].into());
         let begun = Instant::now();
-        transfer.send(receiver, &source, SendOptions::new("chunk")).await?;
+        let mut plan = TransferPlan::push();
+        plan.set_purpose("chunk".to_owned());
+        transfer.execute((&source).into(), vec![receiver], plan).await.remove(0)?;
         durations.lock().unwrap().transfer = begun.elapsed();
         std::future::pending().await
     }

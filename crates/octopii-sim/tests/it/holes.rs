@@ -7,7 +7,9 @@ use std::time::{Duration, SystemTime};
 
 use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Operation, Rng, SimDisk, loopback, simulated, world};
-use octopii_transfer::{ChunkSource, InboxPolicy, Receipt, SendOptions, Transfer, TransferOptions};
+use octopii_transfer::{
+    ChunkSource, InboxPolicy, Receipt, Transfer, TransferOptions, TransferPlan,
+};
 use octopii_transport::{ClusterAuthority, EndpointOptions};
 use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer, read_file};
 
@@ -67,7 +69,9 @@ impl Source {
         let receiver = Transfer::start(&b, Arc::new(Timed(disk.vfs())), options).unwrap();
         receiver.receive("file", InboxPolicy::new(INBOX));
         let source = ChunkSource::File(self.path.clone());
-        sender.send(b.local_addr(), &source, SendOptions::new("file")).await.ok()
+        let mut plan = TransferPlan::push();
+        plan.set_purpose("file".to_owned());
+        sender.execute(source.into(), vec![b.local_addr()], plan).await.remove(0).ok()
     }
 }
 

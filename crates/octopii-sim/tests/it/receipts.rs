@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario};
-use octopii_transfer::{Transfer, TransferOptions, TreeInbox, TreeOptions};
+use octopii_transfer::{Transfer, TransferOptions, TransferPlan, TreeInbox};
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Identity};
 use octopii_vfs::{OpenMode, create_dir_all_durable};
 
@@ -62,7 +62,9 @@ async fn send(machine: Machine, identity: Identity, counted: Arc<Mutex<Vec<u64>>
         let source = Path::new("/").join(number.to_string());
         create_dir_all_durable(&*vfs, &source)?;
         vfs.open(&source.join("large"), OpenMode::CreateNew)?.write_all_at(&vec![7; SIZE], 0)?;
-        let report = transfer.send_tree(receiver, &source, TreeOptions::new("tree")).await?;
+        let mut plan = TransferPlan::push();
+        plan.set_purpose("tree".to_owned());
+        let report = transfer.execute((&source).into(), vec![receiver], plan).await.remove(0)?;
         counted.lock().unwrap().push(report.sent_bytes);
     }
     std::future::pending().await

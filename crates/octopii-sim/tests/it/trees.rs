@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use octopii_testkit::{SimDisk, loopback, simulated};
 use octopii_transfer::{
-    EntryOutcome, Transfer, TransferError, TransferOptions, TreeInbox, TreeOptions, TreeReport,
+    EntryOutcome, Transfer, TransferError, TransferOptions, TransferPlan, TreeInbox, TreeReport,
 };
 use octopii_transport::{ClusterAuthority, EndpointOptions};
 use octopii_vfs::{EntryKind, OpenMode, RealVfs, Vfs, VfsDir, read_file};
@@ -66,15 +66,14 @@ async fn send(
     let receiver = Transfer::start(&b, disk.vfs(), options).unwrap();
     receiver.receive_trees("tree", TreeInbox::new(INBOX));
     let told = Arc::clone(acknowledged);
-    let options = TreeOptions {
-        on_entry: Some(Arc::new(move |path, outcome| {
-            if matches!(outcome, EntryOutcome::Stored { .. }) {
-                told.lock().unwrap().push(path.to_owned());
-            }
-        })),
-        ..TreeOptions::new("tree")
-    };
-    sender.send_tree(b.local_addr(), source, options).await
+    let mut plan = TransferPlan::push();
+    plan.set_purpose("tree".to_owned()).on_entry(Arc::new(move |_, path, outcome| {
+        if matches!(outcome, EntryOutcome::Stored { .. }) {
+            told.lock().unwrap().push(path.to_owned());
+        }
+    }));
+    let sent = sender.execute(source.into(), vec![b.local_addr()], plan).await.remove(0);
+    Ok(*sent.or_else(TransferError::into_receipt)?.tree.unwrap())
 }
 
 /// Sends a directory and cuts the power after `calls` changing calls. Returns the number of

@@ -25,12 +25,12 @@ pub use self::plan::MIN_CHUNK as WORTH_A_CHUNK;
 /// a separate transfer.
 const AT_ONCE: usize = 32;
 
-/// Sends a directory to all peers, with a separate plan for each. Returns one result per peer,
-/// in the same order.
+/// Sends a directory to all peers. Returns one result per peer, in the same order.
 pub(crate) async fn send_to_all(
     shared: Arc<SharedServiceState>,
     dir: SourceDir,
-    peers: Vec<(SocketAddr, TransferPlan)>,
+    peers: Vec<SocketAddr>,
+    mut plan: TransferPlan,
 ) -> Vec<Result<TreeReport, TransferError>> {
     let dir = Arc::new(dir);
     // A chain sends the same offer to all receivers, and the offer contains the id of the transfer.
@@ -41,12 +41,11 @@ pub(crate) async fn send_to_all(
     let mut results: Vec<_> = peers.iter().map(|_| Err(TransferError::ShuttingDown)).collect();
     let mut known = Vec::new();
     let several = peers.len() > 1;
-    let mut hash_cache = peers.first().map(|(_, plan)| plan.hash_cache.clone()).unwrap_or_default();
     if several {
-        hash_cache.enable();
+        plan.hash_cache.enable();
     }
-    for (peer, (addr, mut plan)) in peers.into_iter().enumerate() {
-        plan.hash_cache = hash_cache.clone();
+    for (peer, addr) in peers.into_iter().enumerate() {
+        let mut plan = plan.clone();
         let place = Arc::clone(&places).try_acquire_owned().ok();
         // A peer gets a separate transfer if its address is repeated, if the caller has chosen its
         // id or node, or if it is the only one.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -13,9 +14,23 @@ use crate::fanout::{self, Recipient};
 use crate::sender::SendOutcome;
 use crate::sender::block_source::SendSource;
 use crate::tracker::UNFINISHED;
-use crate::{TransferError, TransferPlan};
+use crate::{ChunkSource, TransferError, TransferPlan, TransferResult};
 
 impl Transfer {
+    /// Like [`execute`](Self::execute) for a chunk. The results also have the byte counts of
+    /// failed transfers.
+    pub fn distribute_chunk(
+        &self,
+        source: ChunkSource,
+        peers: Vec<SocketAddr>,
+        plan: TransferPlan,
+    ) -> BoxFuture<'_, Vec<TransferResult>> {
+        Box::pin(async move {
+            let outcomes = self.distribute(SendSource::Chunk(source), peers.clone(), plan).await;
+            peers.into_iter().zip(outcomes).map(to_result).collect()
+        })
+    }
+
     /// Returns the outcome for each peer, when all are known or the quorum is decided.
     pub(crate) async fn distribute(
         &self,
@@ -91,5 +106,19 @@ impl Transfer {
         let mut background = self.service.background.lock();
         while background.try_join_next().is_some() {}
         background.spawn_on(finishing, self.executor().handle());
+    }
+}
+
+fn to_result((peer, outcome): (SocketAddr, SendOutcome)) -> TransferResult {
+    let SendOutcome { result, verified, sent_bytes, duration, .. } = outcome;
+    TransferResult {
+        peer,
+        success: result.is_ok(),
+        bytes_transferred: verified,
+        checksum_verified: result.is_ok(),
+        duration,
+        sent_bytes,
+        error: result.as_ref().err().cloned(),
+        receipt: result.ok(),
     }
 }

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, FailureCode, Location, SendOptions, SourceError,
-    TransferError,
+    AckLevel, ChunkSource, Destination, FailureCode, Location, SourceError, TransferError,
 };
 use octopii_transport::{ConnectError, StreamKind};
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
@@ -15,6 +14,7 @@ use octopii_vfs::{OpenMode, RealVfs, Vfs};
 use crate::nodes::{
     BLOCK, Node, backdate, content, endpoint, names, quick, quick_or_soak, read, sha256,
 };
+use crate::sending::{Adjust, Sending, plan_for};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn files_of_all_sizes_are_verified_and_durable() {
@@ -24,7 +24,7 @@ async fn files_of_all_sizes_are_verified_and_durable() {
         let data = content(len);
         let name = format!("f{len}");
         let source = ChunkSource::File(a.source(&name, &data));
-        let receipt = a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
+        let receipt = a.transfer.send(b.addr(), &source, plan_for("file")).await.unwrap();
         assert_eq!(receipt.digest, sha256(&data));
         assert_eq!((receipt.bytes, receipt.level), (len as u64, AckLevel::Durable));
         let chunk = arrived
@@ -45,7 +45,7 @@ async fn content_is_sent_only_to_the_expected_node() {
     let (a, b) = (Node::new(1), Node::new(2));
     let arrived = b.open_inbox();
     let source = ChunkSource::File(a.source("secret", &content(BLOCK)));
-    let meant = |node| SendOptions { node: Some(node), ..SendOptions::new("file") };
+    let meant = |node| plan_for("file").with(|it| it.set_node_id(Some(node)));
     let error = a.transfer.send(b.addr(), &source, meant(3)).await.unwrap_err();
     assert!(
         matches!(
@@ -67,11 +67,8 @@ async fn memory_is_received_into_memory() {
     let events = b.receive_into("blob", Destination::Memory { limit: 8 << 20 });
     for len in [0, 1, BLOCK, 3 * BLOCK + 17] {
         let data = content(len);
-        let options = SendOptions {
-            meta: "hello".into(),
-            name: Some("../x".into()),
-            ..SendOptions::new("blob")
-        };
+        let options =
+            plan_for("blob").with(|it| it.set_meta("hello".into()).set_name(Some("../x".into())));
         let source = ChunkSource::Memory(data.clone().into());
         let receipt = a.transfer.send(b.addr(), &source, options).await.unwrap();
         assert_eq!((receipt.digest, receipt.level), (sha256(&data), AckLevel::Verified));
@@ -91,13 +88,13 @@ async fn memory_destination_limits_the_size() {
     let (a, b) = (Node::new(1), Node::new(2));
     let _events = b.receive_into("blob", Destination::Memory { limit: 1000 });
     let source = ChunkSource::Memory(vec![0; 1001].into());
-    let error = a.transfer.send(b.addr(), &source, SendOptions::new("blob")).await.unwrap_err();
+    let error = a.transfer.send(b.addr(), &source, plan_for("blob")).await.unwrap_err();
     assert!(
         matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::TooLarge),
         "{error}"
     );
     let source = ChunkSource::Memory(vec![0; 1000].into());
-    a.transfer.send(b.addr(), &source, SendOptions::new("blob")).await.unwrap();
+    a.transfer.send(b.addr(), &source, plan_for("blob")).await.unwrap();
 }
 
 #[simulated]
@@ -110,7 +107,7 @@ async fn all_memory_destinations_share_a_limit() {
     );
     let _events = b.receive_into("blob", Destination::Memory { limit: 1 << 20 });
     let source = ChunkSource::Memory(vec![0; 1001].into());
-    let error = a.transfer.send(b.addr(), &source, SendOptions::new("blob")).await.unwrap_err();
+    let error = a.transfer.send(b.addr(), &source, plan_for("blob")).await.unwrap_err();
     assert!(
         matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::TooLarge),
         "{error}"
@@ -118,7 +115,7 @@ async fn all_memory_destinations_share_a_limit() {
     for _ in 0..3 {
         let source = ChunkSource::Memory(vec![0; 900].into());
         a.transfer
-            .send(b.addr(), &source, SendOptions::new("blob"))
+            .send(b.addr(), &source, plan_for("blob"))
             .await
             .expect("earlier chunks no longer use the memory");
     }
@@ -129,7 +126,7 @@ async fn unknown_purpose_is_refused() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
     let source = ChunkSource::Memory("x".into());
-    let error = a.transfer.send(b.addr(), &source, SendOptions::new("other")).await.unwrap_err();
+    let error = a.transfer.send(b.addr(), &source, plan_for("other")).await.unwrap_err();
     assert!(
         matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::UnknownPurpose),
         "{error}"
@@ -140,8 +137,7 @@ async fn unknown_purpose_is_refused() {
 async fn node_without_the_service_refuses_transfers() {
     let (a, b) = (Node::new(1), endpoint(2));
     let source = ChunkSource::Memory(content(BLOCK * 5).into());
-    let error =
-        a.transfer.send(b.local_addr(), &source, SendOptions::new("file")).await.unwrap_err();
+    let error = a.transfer.send(b.local_addr(), &source, plan_for("file")).await.unwrap_err();
     assert!(
         matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::UnknownPurpose),
         "{error}"
@@ -154,18 +150,15 @@ async fn only_regular_files_are_sent() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
     let missing = ChunkSource::File(a.dir.path().join("missing"));
-    let error = a.transfer.send(b.addr(), &missing, SendOptions::new("file")).await.unwrap_err();
+    let error = a.transfer.send(b.addr(), &missing, plan_for("file")).await.unwrap_err();
     assert!(matches!(error, TransferError::Source(SourceError::NotFound(_))), "{error}");
     let directory = ChunkSource::File(a.dir.path().to_owned());
-    let error = a.transfer.send(b.addr(), &directory, SendOptions::new("file")).await.unwrap_err();
+    let error = a.transfer.send(b.addr(), &directory, plan_for("file")).await.unwrap_err();
     assert!(matches!(error, TransferError::Source(SourceError::Directory(_))), "{error}");
     let socket = a.dir.path().join("socket");
     let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
-    let error = a
-        .transfer
-        .send(b.addr(), &ChunkSource::File(socket), SendOptions::new("file"))
-        .await
-        .unwrap_err();
+    let error =
+        a.transfer.send(b.addr(), &ChunkSource::File(socket), plan_for("file")).await.unwrap_err();
     assert!(matches!(error, TransferError::Source(SourceError::NotAFile(_))), "{error}");
     assert!(names(&b.inbox()).is_empty());
 }
@@ -177,7 +170,7 @@ async fn link_to_a_file_is_sent_as_the_file() {
     let target = a.source("target", b"content");
     let link = a.dir.path().join("link");
     std::os::unix::fs::symlink(&target, &link).unwrap();
-    a.transfer.send(b.addr(), &ChunkSource::File(link), SendOptions::new("file")).await.unwrap();
+    a.transfer.send(b.addr(), &ChunkSource::File(link), plan_for("file")).await.unwrap();
     assert_eq!(read(&b.inbox().join("link")), b"content");
 }
 
@@ -200,7 +193,7 @@ async fn source_changed_during_the_transfer_is_an_error() {
                 file.write_all_at(b"changed", 0).unwrap();
             }
         });
-        let options = SendOptions { progress: Some(progress), ..SendOptions::new("file") };
+        let options = plan_for("file").with(|it| it.on_progress(progress));
         let error = a.transfer.send(b.addr(), &ChunkSource::File(path), options).await.unwrap_err();
         assert!(matches!(error, TransferError::SourceChanged(_)), "{error}");
         eventually("removal of the partial file", async || names(&b.inbox()).is_empty()).await;
@@ -218,7 +211,7 @@ async fn last_progress_reports_all_content_as_verified() {
         assert!(s.swap(p.sent, Ordering::Relaxed) <= p.sent);
         v.store(p.verified, Ordering::Relaxed);
     });
-    let options = SendOptions { progress: Some(progress), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.on_progress(progress));
     let source = ChunkSource::Memory(content(5 * BLOCK).into());
     a.transfer.send(b.addr(), &source, options).await.unwrap();
     assert_eq!(sent.load(Ordering::Relaxed), 5 * BLOCK as u64);
@@ -231,11 +224,11 @@ async fn invalid_options_are_refused_before_connecting() {
     let nowhere = "127.0.0.1:9".parse().unwrap();
     let source = ChunkSource::Memory("x".into());
     for options in [
-        SendOptions::new(""),
-        SendOptions::new("p".repeat(65)),
-        SendOptions { name: Some("n".repeat(1025)), ..SendOptions::new("p") },
-        SendOptions { meta: vec![0; (64 << 10) + 1].into(), ..SendOptions::new("p") },
-        SendOptions { idle_timeout: Duration::ZERO, ..SendOptions::new("p") },
+        plan_for(""),
+        plan_for("p".repeat(65)),
+        plan_for("p").with(|it| it.set_name(Some("n".repeat(1025)))),
+        plan_for("p").with(|it| it.set_meta(vec![0; (64 << 10) + 1].into())),
+        plan_for("p").with(|it| it.set_idle_timeout(Duration::ZERO)),
     ] {
         let error = a.transfer.send(nowhere, &source, options).await.unwrap_err();
         assert!(matches!(error, TransferError::InvalidOptions(_)), "{error}");
@@ -256,8 +249,7 @@ async fn transfers_work_on_one_thread() {
     b.open_inbox();
     let data = content(quick_or_soak(8, 40) * BLOCK);
     let source = ChunkSource::File(a.source("f", &data));
-    let results =
-        a.transfer.send_to_all(&source, vec![b.addr(), b.addr()], SendOptions::new("file")).await;
+    let results = a.transfer.send_to_all(&source, vec![b.addr(), b.addr()], plan_for("file")).await;
     assert!(results.iter().all(|r| r.success), "{results:?}");
     assert_eq!(names(&b.inbox()), ["f"]);
     assert!(read(&b.inbox().join("f")) == data);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_transfer::{
-    ChunkSource, Destination, Existing, SendOptions, TransferError, TransferOptions,
+    ChunkSource, Destination, Existing, TransferError, TransferOptions, TransferPlan,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
@@ -14,9 +14,10 @@ use tokio::time::Instant;
 
 use crate::nodes::{BLOCK, Node, content, deaf_socket, endpoint, names, next_event, quick};
 use crate::raw::{ACCEPT, Raw, accept_body, message, read_offer};
+use crate::sending::{Adjust, Sending, plan_for};
 
 /// Returns options, and a signal for the first sent bytes.
-fn noticing(purpose: &str) -> (SendOptions, Arc<Notify>) {
+fn noticing(purpose: &str) -> (TransferPlan, Arc<Notify>) {
     let moving = Arc::new(Notify::new());
     let notify = Arc::clone(&moving);
     let progress = Arc::new(move |p: octopii_transfer::Progress| {
@@ -24,7 +25,7 @@ fn noticing(purpose: &str) -> (SendOptions, Arc<Notify>) {
             notify.notify_one();
         }
     });
-    (SendOptions { progress: Some(progress), ..SendOptions::new(purpose) }, moving)
+    (plan_for(purpose).with(|it| it.on_progress(progress)), moving)
 }
 
 #[simulated]
@@ -51,7 +52,7 @@ async fn dropped_call_cleans_up_both_sides() {
     assert_eq!(names(&b.inbox()), [""; 0]);
     // The only slot is free again.
     let small = ChunkSource::Memory("x".into());
-    a.transfer.send(b.addr(), &small, SendOptions::new("file")).await.unwrap();
+    a.transfer.send(b.addr(), &small, plan_for("file")).await.unwrap();
 }
 
 #[simulated]
@@ -91,20 +92,18 @@ async fn silent_receiver_times_out() {
     let source = ChunkSource::Memory(content(32 * BLOCK).into());
     let limit = Duration::from_millis(300);
     let started = Instant::now();
-    let options = SendOptions { timeout: Some(limit), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_timeout(Some(limit)));
     let error = a.transfer.send(silent.local_addr(), &source, options).await.unwrap_err();
     assert!(matches!(error, TransferError::Timeout { .. }), "{error}");
-    assert!(
-        started.elapsed() >= limit && started.elapsed() < SendOptions::new("file").idle_timeout
-    );
+    assert!(started.elapsed() >= limit && started.elapsed() < plan_for("file").idle_timeout());
 
-    let options = SendOptions { idle_timeout: limit, ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_idle_timeout(limit));
     let error = a.transfer.send(silent.local_addr(), &source, options).await.unwrap_err();
     assert!(matches!(error, TransferError::Stalled { .. }), "{error}");
 
     // The content fits into the windows. The sender has sent everything, but does not get the
     // result.
-    let options = SendOptions { timeout: Some(limit), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_timeout(Some(limit)));
     let small = ChunkSource::Memory("x".into());
     let error = a.transfer.send(silent.local_addr(), &small, options).await.unwrap_err();
     assert!(matches!(error, TransferError::OutcomeUnknown { .. }), "{error}");
@@ -114,8 +113,7 @@ async fn silent_receiver_times_out() {
 async fn unreachable_peer_is_a_connect_error() {
     let a = Node::new(1);
     let deaf = deaf_socket();
-    let options =
-        SendOptions { timeout: Some(Duration::from_millis(300)), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_timeout(Some(Duration::from_millis(300))));
     let source = ChunkSource::Memory("x".into());
     let error = a.transfer.send(deaf.local_addr().unwrap(), &source, options).await.unwrap_err();
     assert!(matches!(error, TransferError::Connect(_)), "{error}");
@@ -132,7 +130,7 @@ async fn drained_receiver_reports_all_results() {
         let source = ChunkSource::Memory(content(10_000).into());
         let transfer = a.transfer.clone();
         let sending =
-            tokio::spawn(async move { transfer.send(to, &source, SendOptions::new("file")).await });
+            tokio::spawn(async move { transfer.send(to, &source, plan_for("file")).await });
         // The receiver calls the policy before it sends the acknowledgement.
         tokio::task::spawn_blocking(move || arrivals.recv_timeout(DEADLINE).unwrap())
             .await

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use octopii_testkit::simulated;
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Location, ReceivedChunk, SendOptions, TransferError,
-    TransferOptions,
+    ChunkSource, Destination, Digest, Location, ReceivedChunk, TransferError, TransferOptions,
+    TransferPlan,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
@@ -18,6 +18,7 @@ use crate::raw::{
     ACCEPT, ACK, AGAIN, FAIL, Raw, ack_body, done, message, opening, read_offer, repair,
 };
 use crate::resume::Scene;
+use crate::sending::{Adjust, Sending, plan_for};
 
 const COMPRESSED: u8 = 18;
 
@@ -42,8 +43,8 @@ fn path(chunk: &ReceivedChunk) -> &Path {
     }
 }
 
-fn compressing() -> SendOptions {
-    SendOptions { compress: Some(3), ..SendOptions::new("file") }
+fn compressing() -> TransferPlan {
+    plan_for("file").with(|it| it.set_compress(Some(3)))
 }
 
 /// `sent_bytes` counts the bytes that were passed to the network.
@@ -53,14 +54,14 @@ async fn compressible_blocks_are_sent_compressed() {
     let arrived = b.open_inbox();
     let data = text(2 * BLOCK + 77);
     let source = ChunkSource::Memory(data.clone().into());
-    let plain = a.transfer.send(b.addr(), &source, SendOptions::new("file"));
+    let plain = a.transfer.send(b.addr(), &source, plan_for("file"));
     assert_eq!(plain.await.unwrap().sent_bytes, data.len() as u64);
     let whole = read(path(&next_event(&arrived).await));
     assert!(whole == data);
     // The receiver would not need the same content twice. The highest level is slow.
     for (level, len) in [(1, data.len()), (3, BLOCK + 1), (19, 100_000)] {
         let data = data[..len].to_vec();
-        let options = SendOptions { compress: Some(level), ..SendOptions::new("file") };
+        let options = plan_for("file").with(|it| it.set_compress(Some(level)));
         let source = ChunkSource::File(a.source("text", &data));
         let receipt = a.transfer.send(b.addr(), &source, options.clone()).await.unwrap();
         assert_eq!((receipt.bytes, receipt.digest), (data.len() as u64, sha256(&data)));
@@ -97,7 +98,7 @@ async fn incompressible_blocks_are_sent_uncompressed() {
         assert_eq!(receipt.sent_bytes, small as u64);
     }
     for level in [-1, 0, 20, i32::MAX] {
-        let options = SendOptions { compress: Some(level), ..compressing() };
+        let options = compressing().with(|it| it.set_compress(Some(level)));
         let error = a.transfer.send(b.addr(), &source, options).await.unwrap_err();
         assert!(matches!(error, TransferError::InvalidOptions(_)), "{error}");
     }
@@ -277,7 +278,7 @@ async fn repairs_are_uncompressed() {
 #[simulated]
 async fn compressed_transfer_resumes() {
     let scene = Scene::of(text(6 * BLOCK));
-    let slowly = SendOptions { rate_limit: NonZeroU64::new(256 << 10), ..compressing() };
+    let slowly = compressing().with(|it| it.set_rate_limit(NonZeroU64::new(256 << 10)));
     scene.cut_with(&scene.sender(1), CHECKPOINT, slowly).await;
     let source = ChunkSource::File(scene.path.clone());
     let receipt =
@@ -293,8 +294,8 @@ async fn automatic_level_compresses_for_a_slow_link() {
     let (a, b) = (Node::new(1), Node::new(2));
     let arrived = b.open_inbox();
     let data = [text(2 * BLOCK), content(BLOCK), text(2 * BLOCK)].concat();
-    let (compress, rate_limit) = (Some(SendOptions::COMPRESS_AUTO), NonZeroU64::new(BLOCK as u64));
-    let options = SendOptions { compress, rate_limit, ..SendOptions::new("file") };
+    let (compress, rate_limit) = (Some(TransferPlan::COMPRESS_AUTO), NonZeroU64::new(BLOCK as u64));
+    let options = plan_for("file").with(|it| it.set_compress(compress).set_rate_limit(rate_limit));
     let receipt = a
         .transfer
         .send(b.addr(), &ChunkSource::Memory(data.clone().into()), options)

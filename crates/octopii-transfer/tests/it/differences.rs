@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use octopii_testkit::simulated;
-use octopii_transfer::{ChunkSource, Digest, Existing, InboxPolicy, SendOptions};
+use octopii_transfer::{ChunkSource, Digest, Existing, InboxPolicy};
 use octopii_transport::StreamKind;
 use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 
@@ -15,6 +15,7 @@ use crate::older_versions::{nodes, offer};
 use crate::raw::{
     ACCEPT, ACK, AGAIN, FAIL, REFUSE, Raw, accept_body, ack_body, done, message, repair,
 };
+use crate::sending::{Adjust, Sending, plan_for};
 
 const SIGN: u8 = 24;
 const SIGNATURES: u8 = 25;
@@ -26,7 +27,7 @@ const PATCH: u8 = 28;
 /// both directions.
 async fn send((a, b): (Node, Node), new: &[u8], compress: Option<i32>) -> (usize, usize) {
     let source = ChunkSource::File(a.source("f", new));
-    let options = SendOptions { compress, ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_compress(compress));
     let receipt = a.transfer.send(b.addr(), &source, options).await.unwrap();
     assert!(read(&b.inbox().join("f")) == new);
     let stats = a.endpoint.connect(b.addr()).await.unwrap().stats();
@@ -208,7 +209,7 @@ async fn released_receiver_gets_an_offer_without_differences() {
         offers
     };
     let source = ChunkSource::Memory(data.into());
-    let sending = a.transfer.send(receiver.local_addr(), &source, SendOptions::new("file"));
+    let sending = a.transfer.send(receiver.local_addr(), &source, plan_for("file"));
     let (receipt, _streams) = tokio::join!(sending, receiving);
     assert_eq!(receipt.unwrap().sent_bytes, 2 * BLOCK as u64);
 }

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    ChunkSource, Destination, Existing, FailureCode, InboxPolicy, Progress, SendOptions,
-    TransferError, TransferOptions,
+    ChunkSource, Destination, Existing, FailureCode, InboxPolicy, Progress, TransferError,
+    TransferOptions,
 };
 use octopii_vfs::{RealVfs, Vfs};
 
 use crate::nodes::{BLOCK, Event, Node, content, names, quick};
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, plan_for};
 
 fn nodes_with(vfs: &RecordingVfs) -> (Node, Node, Receiver<Event>) {
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
@@ -28,9 +29,7 @@ fn nodes_with(vfs: &RecordingVfs) -> (Node, Node, Receiver<Event>) {
 }
 
 async fn send(a: &Node, b: &Node, len: usize) -> Result<octopii_transfer::Receipt, TransferError> {
-    a.transfer
-        .send(b.addr(), &ChunkSource::Memory(content(len).into()), SendOptions::new("file"))
-        .await
+    a.transfer.send(b.addr(), &ChunkSource::Memory(content(len).into()), plan_for("file")).await
 }
 
 /// The receiver writes, syncs, renames, syncs the directory, calls the policy and sends the
@@ -108,8 +107,7 @@ async fn name_of_an_existing_inbox_is_synced() {
             a.send_tree(&b).await.unwrap();
         } else {
             let source = ChunkSource::File(a.source("f", b"content"));
-            let receipt =
-                a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
+            let receipt = a.transfer.send(b.addr(), &source, plan_for("file")).await.unwrap();
             assert_eq!(receipt.sent_bytes > 0, content == "new file");
         }
         assert!(synced.0.lock().unwrap().iter().any(|dir| dir == b.dir.path()), "{content}");
@@ -238,7 +236,7 @@ async fn sender_does_not_run_ahead_of_a_blocked_disk() {
     let reported = Arc::clone(&sent);
     let progress =
         Arc::new(move |progress: Progress| reported.store(progress.sent, Ordering::Relaxed));
-    let options = SendOptions { progress: Some(progress), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.on_progress(progress));
     let source = ChunkSource::Memory(content(20 * BLOCK).into());
     let sending = a.transfer.send(b.addr(), &source, options);
     let watching = async {

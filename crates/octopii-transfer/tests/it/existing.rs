@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     AckLevel, ChunkSource, Destination, Digest, Existing, FailureCode, InboxPolicy, Offer, Receipt,
-    SendOptions, TransferError, TransferId,
+    TransferError, TransferId,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::{Metadata, RealVfs, Vfs, VfsLayer};
@@ -20,6 +20,7 @@ use crate::raw::{
     ACCEPT, ACK, FAIL, REFUSE, Raw, accept_body, ack_body, data, done, message, opening,
 };
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Sending, plan_for};
 use crate::tree::put;
 
 const ALL: [Existing; 4] =
@@ -37,7 +38,7 @@ fn nodes(existing: Existing, old: &[u8]) -> (Node, Node) {
 async fn send(a: &Node, b: &Node, new: &[u8]) -> Result<Receipt, TransferError> {
     let path = a.dir.path().join("f.txt");
     fs::write(&path, new).unwrap();
-    a.transfer.send(b.addr(), &ChunkSource::File(path), SendOptions::new("file")).await
+    a.transfer.send(b.addr(), &ChunkSource::File(path), plan_for("file")).await
 }
 
 fn path(name: &str) -> Option<&Path> {
@@ -286,7 +287,7 @@ async fn files_keep_their_mode_and_time() {
     let time = SystemTime::UNIX_EPOCH + Duration::new(1_000_000_000, 123_456_789);
     File::options().write(true).open(&path).unwrap().set_modified(time).unwrap();
     fs::set_permissions(&path, PermissionsExt::from_mode(0o4751)).unwrap();
-    a.transfer.send(b.addr(), &ChunkSource::File(path), SendOptions::new("file")).await.unwrap();
+    a.transfer.send(b.addr(), &ChunkSource::File(path), plan_for("file")).await.unwrap();
     let received = fs::metadata(b.inbox().join("source")).unwrap();
     assert_eq!((received.mode() & 0o7777, received.modified().unwrap()), (0o751, time));
 }
@@ -310,7 +311,7 @@ async fn older_receiver_gets_an_offer_of_its_version() {
         let _ = raw.send.stopped().await;
     };
     let source = ChunkSource::Memory("x".into());
-    let sending = a.transfer.send(older.local_addr(), &source, SendOptions::new("file"));
+    let sending = a.transfer.send(older.local_addr(), &source, plan_for("file"));
     let (receipt, ()) = tokio::join!(sending, receiving);
     assert_eq!(receipt.unwrap().name, None);
 }
@@ -334,10 +335,7 @@ async fn equal_content_gets_the_new_mode_only_if_it_is_replaced() {
         let (a, b) = nodes(existing, b"same");
         let path = a.source("f.txt", b"same");
         fs::set_permissions(&path, PermissionsExt::from_mode(0o751)).unwrap();
-        a.transfer
-            .send(b.addr(), &ChunkSource::File(path), SendOptions::new("file"))
-            .await
-            .unwrap();
+        a.transfer.send(b.addr(), &ChunkSource::File(path), plan_for("file")).await.unwrap();
         let mode = fs::metadata(b.inbox().join("f.txt")).unwrap().mode() & 0o777;
         assert_eq!(mode == 0o751, existing == Existing::Replace, "{existing}");
     }
@@ -368,7 +366,7 @@ async fn links_sockets_and_directories_are_not_replaced() {
                 create(&path);
                 vfs.release();
             };
-            let sending = a.transfer.send(b.addr(), &source, SendOptions::new("file"));
+            let sending = a.transfer.send(b.addr(), &source, plan_for("file"));
             let ((), sent) = tokio::join!(biased; creating, sending);
             assert_eq!(matches!(sent, Err(TransferError::PeerFailed { .. })), is_late, "{sent:?}");
             assert_eq!(code(sent), FailureCode::Exists);

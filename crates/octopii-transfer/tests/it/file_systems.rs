@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    ChunkSource, Existing, FailureCode, InboxPolicy, SendOptions, TransferError, TransferOptions,
+    ChunkSource, Existing, FailureCode, InboxPolicy, TransferError, TransferOptions,
 };
 use octopii_vfs::{
     FileHandle, FileLayer, LockGuard, OpenMode, RealVfs, Timestamp, Vfs, VfsFile, VfsLayer,
@@ -15,6 +15,7 @@ use octopii_vfs::{
 
 use crate::nodes::{BLOCK, CHECKPOINT, Node, content, names, quick, read, send_and_cut, slowly};
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Sending, plan_for};
 
 /// A share with mandatory locks. It has no size, no modes, no reservations and no sync of
 /// directories.
@@ -86,12 +87,10 @@ async fn share_with_mandatory_locks_resumes_and_replaces() {
     })
     .await;
     let (a, source) = (sender(3), ChunkSource::File(path));
-    assert!(
-        a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap().resumed > 0
-    );
+    assert!(a.transfer.send(b.addr(), &source, plan_for("file")).await.unwrap().resumed > 0);
     assert!(read(&b.inbox().join("f")) == content(6 * BLOCK));
     b.source("f", b"short");
-    a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
+    a.transfer.send(b.addr(), &source, plan_for("file")).await.unwrap();
     assert_eq!(
         (names(&b.inbox()), read(&b.inbox().join("f"))),
         (vec!["f".to_owned()], b"short".to_vec())
@@ -119,7 +118,7 @@ async fn file_without_a_reservation_leaves_the_free_space() {
     let (a, b) = (Node::new(1), Node::with(2, Arc::new(Filling(u64::MAX.into())), quick()));
     b.open_inbox();
     let source = ChunkSource::Memory(content(BLOCK).into());
-    let error = a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap_err();
+    let error = a.transfer.send(b.addr(), &source, plan_for("file")).await.unwrap_err();
     assert!(matches!(error, TransferError::StorageFull(_)), "{error}");
 }
 
@@ -130,8 +129,7 @@ async fn errors_of_the_disk_name_cause_and_remedy() {
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), options));
     b.open_inbox();
     let source = ChunkSource::Memory(content(800).into());
-    let send =
-        async || a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap_err();
+    let send = async || a.transfer.send(b.addr(), &source, plan_for("file")).await.unwrap_err();
     vfs.fail(Op::Rename, 0, 1, ErrorKind::PermissionDenied);
     let error = send().await.to_string();
     let whole =

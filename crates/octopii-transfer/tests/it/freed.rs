@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    ChunkSource, Destination, Distribution, Existing, ProgressStream, SendOptions, Topology,
-    TransferOptions,
+    ChunkSource, Destination, Existing, ProgressStream, Topology, TransferOptions, TransferPlan,
 };
 use octopii_vfs::{RealVfs, Vfs};
 use tokio::time::sleep;
 
 use crate::nodes::{BLOCK, CHECKPOINT, Node, content, names, quick, quick_or_soak, slowly};
+use crate::sending::{Adjust, Sending, plan_for};
 
 /// Each receiver has room for one transfer, in number and in memory.
 const MEMORY: usize = 3 * BLOCK;
@@ -63,16 +63,15 @@ fn receiver(id: u64) -> Node {
     node
 }
 
-fn chain(options: SendOptions) -> Distribution {
-    Distribution { topology: Topology::Chain, ..options.into() }
+fn chain(options: TransferPlan) -> TransferPlan {
+    options.with(|it| it.set_topology(Topology::Chain))
 }
 
 /// Establishes all connections, also between the receivers, and returns the costs at rest.
 async fn warm_up(sender: &Node, receivers: &[Node]) -> Costs {
     let small = ChunkSource::Memory(content(BLOCK).into());
     let peers = receivers.iter().map(Node::addr).collect();
-    for result in sender.transfer.send_to_all(&small, peers, chain(SendOptions::new("file"))).await
-    {
+    for result in sender.transfer.send_to_all(&small, peers, chain(plan_for("file"))).await {
         result.into_result().unwrap();
     }
     for node in receivers {
@@ -95,7 +94,7 @@ async fn call_off(purpose: &str, receivers: u64, bytes: usize, end: End) {
 
     let (progress, mut reports) = ProgressStream::new();
     let options =
-        SendOptions { progress: Some(Arc::new(progress)), purpose: purpose.into(), ..slowly() };
+        slowly().with(|it| it.on_progress(Arc::new(progress)).set_purpose(purpose.into()));
     let mut sending = Box::pin(async {
         match &peers[..] {
             [peer] => drop(sender.transfer.send(*peer, &source, options).await),
@@ -142,7 +141,7 @@ async fn call_off(purpose: &str, receivers: u64, bytes: usize, end: End) {
     // The only slot and all of the memory are free.
     let largest = ChunkSource::Memory(content(MEMORY).into());
     for &peer in &peers {
-        sender.transfer.send(peer, &largest, SendOptions::new("memory")).await.unwrap();
+        sender.transfer.send(peer, &largest, plan_for("memory")).await.unwrap();
     }
 }
 

@@ -9,13 +9,13 @@ use std::time::{Duration, SystemTime};
 
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    ChunkSource, Distribution, FailureReason, SendOptions, SharedDir, Topology, TransferError,
-    TreeLimits, TreeOptions, TreeRequest,
+    ChunkSource, FailureReason, SharedDir, Topology, TransferError, TransferPlan, TreeLimits,
 };
 use octopii_vfs::{DirHandle, FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 
 use crate::nodes::{BLOCK, Node, backdate, content, names, quick, read, slowly};
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, plan_for, tree_plan};
 use crate::tree::{chmod, failures, put, read_tree, read_tree_entry};
 
 fn append(path: &Path) {
@@ -107,7 +107,7 @@ async fn growing_file_arrives_up_to_its_length_at_the_start() {
         let peers: Vec<_> = (2..2 + peers).map(Node::new).collect();
         let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
         let topology = if peers.len() > 1 { Topology::Chain } else { Topology::default() };
-        let how = Distribution { send: SendOptions::new("file"), topology, quorum: None };
+        let how = plan_for("file").with(|it| it.set_topology(topology).set_quorum(None));
         let addrs: Vec<_> = peers.iter().map(Node::addr).collect();
         for result in a.transfer.send_to_all(&ChunkSource::File(path.clone()), addrs, how).await {
             result.into_result().unwrap();
@@ -123,11 +123,8 @@ async fn growing_file_arrives_up_to_its_length_at_the_start() {
 async fn assert_is_not_stored(a: &Node, path: PathBuf) {
     let b = Node::new(2);
     b.open_inbox();
-    let error = a
-        .transfer
-        .send(b.addr(), &ChunkSource::File(path), SendOptions::new("file"))
-        .await
-        .unwrap_err();
+    let error =
+        a.transfer.send(b.addr(), &ChunkSource::File(path), plan_for("file")).await.unwrap_err();
     assert!(matches!(error, TransferError::SourceChanged(_)), "{error}");
     eventually("removal of the partial file", async || names(&b.inbox()).is_empty()).await;
 }
@@ -187,7 +184,7 @@ async fn idle_files_of_a_directory_that_become_longer_arrive_whole() {
     for (change, checksum) in [(append as fn(&Path), false), (append, true), (rewrite, false)] {
         let (a, b) = (tree_sender(change), Node::new(2));
         let _trees = b.open_trees(|inbox| inbox);
-        let options = TreeOptions { checksum, ..TreeOptions::new("tree") };
+        let options = tree_plan("tree").with(|it| it.set_checksum(checksum));
         let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
         assert_eq!(report.stored, 3, "{:?}", report.failures);
         for (name, len) in LOGS {
@@ -217,11 +214,9 @@ async fn large_file_of_a_directory_that_begins_to_grow_is_sent_once() {
             append(&path);
         };
         // Without a journal, the first write is content that the sender has read.
-        let options = SendOptions { resume: false, purpose: "tree".into(), ..slowly() };
-        let (report, ()) = tokio::join!(
-            a.transfer.send_tree(b.addr(), a.tree(), TreeOptions::from(options)),
-            changing
-        );
+        let options = slowly().with(|it| it.set_resume(false).set_purpose("tree".into()));
+        let (report, ()) =
+            tokio::join!(a.transfer.send_tree(b.addr(), a.tree(), options), changing);
         assert_eq!(failures(&report.unwrap()), []);
         let copy = read(&b.inbox().join("tree/log"));
         if is_rewritten {
@@ -260,8 +255,8 @@ async fn saved_files_of_a_directory_arrive() {
         let (a, b) = (tree_sender(change), Node::new(2));
         let _trees = b.open_trees(|inbox| inbox.delete(true));
         let send = async || {
-            let adjust = |request: &mut TreeRequest| {
-                (request.archive, request.options.checksum) = (at % 2 == 0, at == 3);
+            let adjust = |request: TransferPlan| {
+                request.with(|it| it.set_archive(at % 2 == 0).set_checksum(at == 3))
             };
             a.send_archive(&b, adjust).await.unwrap()
         };
@@ -309,7 +304,7 @@ async fn hard_link_does_not_follow_a_replaced_first_name() {
     let (a, b) = (tree_sender(|path| save(path, &[7; 200])), Node::new(2));
     let _trees = b.open_trees(|inbox| inbox.delete(true));
     fs::hard_link(a.tree().join("small"), a.tree().join("twin")).unwrap();
-    let report = a.send_archive(&b, |_| ()).await.unwrap();
+    let report = a.send_archive(&b, |plan| plan).await.unwrap();
     assert_eq!(failures(&report), [("twin".to_owned(), FailureReason::Link)]);
     assert_eq!(names(&b.inbox().join("tree")), LOGS.map(|(name, _)| name));
 }
@@ -331,8 +326,8 @@ async fn files_that_are_saved_all_the_time_reach_several_peers() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
-    let to: Vec<_> = peers.iter().map(|peer| (peer.addr(), TreeOptions::new("tree"))).collect();
-    for result in a.transfer.send_tree_to_all(a.tree(), to).await {
+    let to = peers.iter().map(Node::addr).collect();
+    for result in a.transfer.send_tree_to_all(a.tree(), to, tree_plan("tree")).await {
         assert_eq!(failures(&result.unwrap()), []);
     }
     saving.abort();
@@ -372,8 +367,8 @@ async fn file_that_grows_among_shared_ones_reaches_every_peer() {
         Box::new(|| ()),
         Box::new(|| ()),
     ]);
-    let to: Vec<_> = peers.iter().map(|peer| (peer.addr(), TreeOptions::new("tree"))).collect();
-    for result in a.transfer.send_tree_to_all(a.tree(), to).await {
+    let to = peers.iter().map(Node::addr).collect();
+    for result in a.transfer.send_tree_to_all(a.tree(), to, tree_plan("tree")).await {
         assert_eq!(failures(&result.unwrap()), []);
     }
     assert!(read(&a.tree().join("b")).len() > 600_001);
@@ -398,13 +393,17 @@ async fn busy_logs_reach_several_peers_and_can_be_fetched() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
-    let to: Vec<_> = peers.iter().map(|peer| (peer.addr(), TreeOptions::new("tree"))).collect();
-    for result in a.transfer.send_tree_to_all(&tree, to).await {
+    let to = peers.iter().map(Node::addr).collect();
+    for result in a.transfer.send_tree_to_all(&tree, to, tree_plan("tree")).await {
         assert_eq!(failures(&result.unwrap()), []);
     }
     let shared = SharedDir::open(&RealVfs::shared(), &tree).unwrap();
     a.transfer
-        .send_shared(peers[0].addr(), &shared, "large", TreeOptions::new("file"))
+        .send(
+            peers[0].addr(),
+            octopii_transfer::Source::shared(shared, "large".into()),
+            plan_for("file"),
+        )
         .await
         .unwrap();
     writing.abort();

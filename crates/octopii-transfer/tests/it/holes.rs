@@ -8,8 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    ChunkSource, Destination, Distribution, FailureCode, Location, Receipt, SendOptions, Topology,
-    TransferError,
+    ChunkSource, Destination, FailureCode, Location, Receipt, Topology, TransferError,
 };
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
@@ -20,6 +19,7 @@ use crate::nodes::{
 };
 use crate::recording::{Op, RecordingVfs};
 use crate::resume::Scene;
+use crate::sending::{Adjust, Sending, plan_for};
 
 pub(crate) const PAGE: usize = 4096;
 /// Disk space that a file system can need to describe the positions of the content.
@@ -53,7 +53,7 @@ pub(crate) async fn send_to(
     path: &Path,
 ) -> Result<Receipt, TransferError> {
     let source = ChunkSource::File(path.to_owned());
-    from.transfer.send(to, &source, SendOptions::new("file")).await
+    from.transfer.send(to, &source, plan_for("file")).await
 }
 
 /// Returns the disk space of a file in bytes.
@@ -132,7 +132,7 @@ async fn progress_is_reported_per_block() {
     let progress = Arc::new(move |_: octopii_transfer::Progress| {
         counted.fetch_add(1, Ordering::Relaxed);
     });
-    let options = SendOptions { progress: Some(progress), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.on_progress(progress));
     let receipt = a.transfer.send(b.addr(), &ChunkSource::File(source), options).await.unwrap();
     assert_eq!(receipt.sent_bytes, 2 * BLOCK as u64);
     let calls = calls.load(Ordering::Relaxed);
@@ -146,7 +146,7 @@ async fn written_zeroes_are_stored_but_not_sent() {
     let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
     let whole = [content(BLOCK), vec![0; 3 * BLOCK], content(9)].concat();
-    let options = |name: &str| SendOptions { name: Some(name.into()), ..SendOptions::new("file") };
+    let options = |name: &str| plan_for("file").with(|it| it.set_name(Some(name.into())));
     let file = ChunkSource::File(a.source("source", &whole));
     let receipt = a.transfer.send(b.addr(), &file, options("file")).await.unwrap();
     assert_eq!((receipt.digest, receipt.sent_bytes), (sha256(&whole), in_pages(&whole)));
@@ -235,7 +235,7 @@ async fn filled_hole_changes_the_source() {
                 .unwrap();
         }
     });
-    let options = SendOptions { progress: Some(progress), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.on_progress(progress));
     let error = a.transfer.send(b.addr(), &ChunkSource::File(source), options).await.unwrap_err();
     assert!(matches!(error, TransferError::SourceChanged(_)), "{error}");
     eventually("removal of the partial file", async || names(&b.inbox()).is_empty()).await;
@@ -304,7 +304,7 @@ async fn relays_omit_holes() {
     let source = sparse(&a, "f", 8 * BLOCK, &[(3 * BLOCK + 7, &some), (5 * BLOCK, &some)]);
     let chunk = ChunkSource::File(source.clone());
     let addrs: Vec<_> = peers.iter().map(Node::addr).collect();
-    let chain = Distribution { topology: Topology::Chain, ..SendOptions::new("file").into() };
+    let chain = plan_for("file").with(|it| it.set_topology(Topology::Chain));
     for result in a.transfer.send_to_all(&chunk, addrs.clone(), chain).await {
         assert!(result.success, "{result:?}");
     }
@@ -332,7 +332,7 @@ async fn sparse_blocks_are_compressed_if_smaller() {
     let source =
         sparse(&a, "f", 8 * BLOCK, &[(BLOCK, &noise), (3 * BLOCK, &lines), (5 * BLOCK, &lines)]);
     let whole = read(&source);
-    let options = SendOptions { compress: Some(3), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_compress(Some(3)));
     let receipt =
         a.transfer.send(b.addr(), &ChunkSource::File(source.clone()), options).await.unwrap();
     assert_eq!(receipt.digest, sha256(&whole));
@@ -346,7 +346,7 @@ async fn sparse_blocks_are_compressed_if_smaller() {
     assert!(taken(&b.inbox().join("f")) <= taken(&source) + SLACK);
     // Here, compression would make the block longer than it is without its pages of zeroes.
     let source = sparse(&a, "noise", 3 * BLOCK, &[(BLOCK, &noise)]);
-    let options = SendOptions { compress: Some(3), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_compress(Some(3)));
     let receipt = a.transfer.send(b.addr(), &ChunkSource::File(source), options).await.unwrap();
     assert_eq!(receipt.sent_bytes, noise.len() as u64);
 }

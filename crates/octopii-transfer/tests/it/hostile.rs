@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use octopii_testkit::simulated;
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Existing, FailureCode, SendOptions, TransferError,
-    TransferOptions,
+    ChunkSource, Destination, Digest, Existing, FailureCode, TransferError, TransferOptions,
 };
 use octopii_transport::Endpoint;
 use octopii_vfs::RealVfs;
@@ -16,6 +15,7 @@ use crate::nodes::{
     BLOCK, Event, Node, content, endpoint, impatient, names, next_event, quick, read, sha256,
 };
 use crate::raw::{ACCEPT, ACK, FAIL, REFUSE, Raw, data, done, message, opening};
+use crate::sending::{Adjust, Sending, plan_for};
 
 const SMALL: u32 = 4096;
 
@@ -237,7 +237,7 @@ async fn a_transfer_to_a_busy_receiver_fails_after_the_idle_timeout() {
     let _holding = scene.accepted(1, "file", Some(10)).await;
     let honest = Node::new(3);
     let source = ChunkSource::Memory("abc".into());
-    let options = SendOptions { idle_timeout: Duration::from_secs(1), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_idle_timeout(Duration::from_secs(1)));
     let error = honest.transfer.send(scene.node.addr(), &source, options).await.unwrap_err();
     assert!(
         matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::Busy),
@@ -253,7 +253,7 @@ async fn a_transfer_waits_until_a_stalled_one_ends() {
     let _holding = scene.accepted(1, "blob", Some(10)).await;
     let honest = Node::new(3);
     let source = ChunkSource::Memory("abc".into());
-    honest.transfer.send(scene.node.addr(), &source, SendOptions::new("file")).await.unwrap();
+    honest.transfer.send(scene.node.addr(), &source, plan_for("file")).await.unwrap();
     next_event(&scene.blobs).await.failed();
     assert_eq!(names(&scene.node.inbox()), ["f"]);
 }

@@ -12,8 +12,7 @@ use octopii_testkit::loopback::{self, Link};
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     ChunkSource, Destination, Digest, Existing, FailureCode, InboxPolicy, Offer, Receipt,
-    ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Topology, TransferError, TransferId,
-    TransferPlan,
+    ReceivePolicy, ReceivedChunk, Refusal, Topology, TransferError, TransferId, TransferPlan,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::{LockGuard, OpenMode, RealVfs, Vfs, VfsLayer};
@@ -24,6 +23,7 @@ use crate::raw::{
     ACCEPT, FAIL, Raw, accept_body, ack_body, acknowledge, message, opening, read_offer,
 };
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Sending, plan_for};
 use crate::tree::{put, read_tree};
 
 const SIZE: usize = CHECKPOINT + 2 * BLOCK;
@@ -439,7 +439,7 @@ async fn sender_offers_again_only_after_the_end_of_its_cancelled_transfer() {
         first.send.finish().unwrap();
         acknowledge(&mut offers, &ack_body(SIZE as u64, sha256(&data))).await;
     };
-    let sending = sender.transfer.send(receiver.local_addr(), &source, SendOptions::new("file"));
+    let sending = sender.transfer.send(receiver.local_addr(), &source, plan_for("file"));
     let (sent, ()) = tokio::join!(sending, receiving);
     sent.unwrap();
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use octopii_testkit::{DEADLINE, eventually, seeds, simulated};
 use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, Digest, Distribution, Existing, FailureCode, Location,
-    Offer, ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Topology, TransferError, TransferId,
-    TransferOptions, TransferStatus,
+    AckLevel, ChunkSource, Destination, Digest, Existing, FailureCode, Location, Offer,
+    ReceivePolicy, ReceivedChunk, Refusal, Topology, TransferError, TransferId, TransferOptions,
+    TransferPlan, TransferStatus,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::{RealVfs, Vfs};
@@ -17,6 +17,7 @@ use octopii_vfs::{RealVfs, Vfs};
 use crate::nodes::{BLOCK, Node, content, endpoint, names, next_event, quick, read, sha256};
 use crate::raw::acknowledge;
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, plan_for};
 
 /// A policy that records its calls. If it has a `door`, it waits there for a signal.
 struct Noting {
@@ -69,8 +70,8 @@ fn scene(least: AckLevel, replace: bool, closed: bool) -> Scene {
     Scene { vfs, a, b, heard, door }
 }
 
-fn asking(level: impl Into<Option<AckLevel>>) -> SendOptions {
-    SendOptions { ack: level.into(), ..SendOptions::new("file") }
+fn asking(level: impl Into<Option<AckLevel>>) -> TransferPlan {
+    plan_for("file").with(|it| it.set_ack(level.into()))
 }
 
 /// Lower levels omit only the syncs. At every level, the file gets its name after its digest was
@@ -136,7 +137,7 @@ async fn ack_level_determines_syncs() {
 async fn received_is_acknowledged_before_the_policy_returns() {
     let scene = scene(AckLevel::Received, false, true);
     let id = TransferId(9);
-    let options = SendOptions { id: Some(id), ..asking(AckLevel::Received) };
+    let options = asking(AckLevel::Received).with(|it| it.set_id(Some(id)));
     let source = ChunkSource::Memory(content(3 * BLOCK).into());
     let receipt = scene.a.transfer.send(scene.b.addr(), &source, options.clone()).await.unwrap();
     assert_eq!((receipt.level, receipt.bytes), (AckLevel::Received, 3 * BLOCK as u64));
@@ -160,7 +161,7 @@ async fn failure_after_received_is_recorded() {
     let scene = scene(AckLevel::Received, false, false);
     scene.vfs.fail(Op::Rename, 0, usize::MAX, std::io::ErrorKind::PermissionDenied);
     let id = TransferId(9);
-    let options = SendOptions { id: Some(id), ..asking(AckLevel::Received) };
+    let options = asking(AckLevel::Received).with(|it| it.set_id(Some(id)));
     let source = ChunkSource::Memory("abc".into());
     let receipt = scene.a.transfer.send(scene.b.addr(), &source, options).await.unwrap();
     assert_eq!(receipt.level, AckLevel::Received);
@@ -239,7 +240,7 @@ async fn every_receiver_of_many_is_asked() {
     let heard: Vec<_> = receivers.iter().map(Node::open_inbox).collect();
     for (topology, name) in [(Topology::Direct, "direct"), (Topology::Chain, "chain")] {
         let source = ChunkSource::File(a.source(name, &content(BLOCK)));
-        let how = Distribution { topology, ..asking(AckLevel::Verified).into() };
+        let how = asking(AckLevel::Verified).with(|it| it.set_topology(topology));
         let peers = receivers.iter().map(Node::addr).collect();
         for result in a.transfer.send_to_all(&source, peers, how).await {
             let level = result.receipt.as_ref().map(|receipt| receipt.level);
@@ -262,7 +263,7 @@ async fn restarted_receiver_reports_durable_chunks_only() {
     b.open_inbox();
     let levels = [AckLevel::Received, AckLevel::Verified, AckLevel::Durable];
     for (id, level) in (0..).map(TransferId).zip(levels) {
-        let send = SendOptions { id: Some(id), name: Some(level.to_string()), ..asking(level) };
+        let send = asking(level).with(|it| it.set_id(Some(id)).set_name(Some(level.to_string())));
         a.transfer.send(b.addr(), &ChunkSource::Memory("abc".into()), send).await.unwrap();
     }
     b.endpoint.close(Duration::from_secs(5)).await;

@@ -39,6 +39,7 @@ mod relays_encoded;
 mod repair;
 mod resume;
 mod search_memory;
+mod sending;
 mod shared;
 mod slots;
 mod slow_hosts;

@@ -8,12 +8,13 @@ use std::time::Duration;
 use octopii_testkit::{DEADLINE, simulated};
 use octopii_transfer::{
     ChunkSource, Destination, Digest, Existing, Offer, ReceivePolicy, ReceivedChunk, Refusal,
-    SendOptions, SourceError, TransferError,
+    SourceError, TransferError,
 };
 use octopii_transport::EndpointOptions;
 use octopii_vfs::RealVfs;
 
 use crate::nodes::{BLOCK, Node, content, deaf_socket, endpoint_with, quick, read, sha256};
+use crate::sending::{Adjust, Sending, plan_for};
 
 /// Accepts an offer only after all other peers have got one. This succeeds only if the
 /// transfers run at the same time.
@@ -41,7 +42,7 @@ async fn peers_receive_at_the_same_time() {
     let data = content(BLOCK + 5);
     let source = ChunkSource::File(a.source("f", &data));
     let addrs: Vec<_> = peers.iter().map(Node::addr).collect();
-    let results = a.transfer.send_to_all(&source, addrs.clone(), SendOptions::new("file")).await;
+    let results = a.transfer.send_to_all(&source, addrs.clone(), plan_for("file")).await;
     assert_eq!(results.len(), 3);
     for ((result, peer), addr) in results.iter().zip(&peers).zip(addrs) {
         assert_eq!(result.peer, addr);
@@ -58,7 +59,7 @@ async fn results_have_the_order_of_the_peers() {
     good.open_inbox();
     let deaf = deaf_socket();
     let peers = vec![deaf.local_addr().unwrap(), good.addr(), unwilling.addr(), good.addr()];
-    let options = SendOptions { timeout: Some(Duration::from_secs(3)), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_timeout(Some(Duration::from_secs(3))));
     let source = ChunkSource::Memory("abc".into());
     let results = a.transfer.send_to_all(&source, peers.clone(), options).await;
     assert_eq!(results.iter().map(|r| r.peer).collect::<Vec<_>>(), peers);
@@ -66,7 +67,7 @@ async fn results_have_the_order_of_the_peers() {
     assert!(matches!(results[0].error, Some(TransferError::Connect(_))), "{:?}", results[0]);
     assert!(matches!(results[2].error, Some(TransferError::Refused { .. })), "{:?}", results[2]);
     assert!(!results[0].checksum_verified && results[0].bytes_transferred == 0);
-    assert!(a.transfer.send_to_all(&source, vec![], SendOptions::new("file")).await.is_empty());
+    assert!(a.transfer.send_to_all(&source, vec![], plan_for("file")).await.is_empty());
 }
 
 #[simulated]
@@ -74,8 +75,7 @@ async fn unreadable_source_fails_for_each_peer() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
     let source = ChunkSource::File(a.dir.path().join("missing"));
-    let results =
-        a.transfer.send_to_all(&source, vec![b.addr(), b.addr()], SendOptions::new("file")).await;
+    let results = a.transfer.send_to_all(&source, vec![b.addr(), b.addr()], plan_for("file")).await;
     for result in results {
         assert!(
             matches!(result.error, Some(TransferError::Source(SourceError::NotFound(_)))),
@@ -97,14 +97,13 @@ async fn node_with_two_addresses_gets_both_transfers() {
     let port = b.addr().port();
     let addresses: Vec<SocketAddr> =
         ["127.0.0.1", "127.0.0.2"].map(|ip| SocketAddr::new(ip.parse().unwrap(), port)).into();
-    let options = SendOptions {
-        name: Some("f".into()),
-        // Makes content from memory resumable.
-        retries: 1,
-        // Slow enough for both transfers to run at the same time.
-        rate_limit: NonZeroU64::new(16 << 20),
-        ..SendOptions::new("file")
-    };
+    let options = plan_for("file").with(|it| {
+        it.set_name(Some("f".into()))
+            // Makes content from memory resumable.
+            .set_retries(1)
+            // Slow enough for both transfers to run at the same time.
+            .set_rate_limit(NonZeroU64::new(16 << 20))
+    });
     let source = ChunkSource::Memory(content(8 << 20).into());
     let results = a.transfer.send_to_all(&source, addresses, options).await;
     assert!(results.iter().all(|result| result.success), "{results:?}");
@@ -119,11 +118,8 @@ fn calls_work_from_any_executor() {
     b.open_inbox();
     let foreign = tokio::runtime::Builder::new_current_thread().build().unwrap();
     foreign.block_on(async {
-        let options = SendOptions {
-            name: Some("f".into()),
-            timeout: Some(DEADLINE),
-            ..SendOptions::new("file")
-        };
+        let options =
+            plan_for("file").with(|it| it.set_name(Some("f".into())).set_timeout(Some(DEADLINE)));
         let receipt = a
             .transfer
             .send(b.addr(), &ChunkSource::Memory("abc".into()), options.clone())

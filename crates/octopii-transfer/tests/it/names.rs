@@ -9,11 +9,12 @@ use std::time::Duration;
 use octopii_testkit::{DEADLINE, simulated};
 use octopii_transfer::{
     ChunkSource, Destination, Existing, FailureCode, InboxPolicy, Offer, ReceivePolicy, Refusal,
-    SendOptions, TransferError,
+    TransferError,
 };
 
 use crate::nodes::{BLOCK, CHECKPOINT, Node, content, names, quick, read};
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, plan_for};
 
 #[simulated]
 async fn inbox_refuses_unsafe_names() {
@@ -33,7 +34,7 @@ async fn inbox_refuses_unsafe_names() {
         ".octopii-00000000000000000000000000000000.part",
     ];
     for name in hostile {
-        let options = SendOptions { name: Some(name.into()), ..SendOptions::new("file") };
+        let options = plan_for("file").with(|it| it.set_name(Some(name.into())));
         let error =
             a.transfer.send(b.addr(), &ChunkSource::Memory("x".into()), options).await.unwrap_err();
         assert!(
@@ -53,7 +54,7 @@ async fn unusual_characters_in_names_arrive_unchanged() {
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
     let _received = b.open_inbox();
     let send = async |name: &str| {
-        let options = SendOptions { name: Some(name.into()), ..SendOptions::new("file") };
+        let options = plan_for("file").with(|it| it.set_name(Some(name.into())));
         a.transfer.send(b.addr(), &ChunkSource::Memory("x".into()), options).await
     };
     let mut unusual = ["a\\b", "C:x", "Icon\r", "a\nb", "\x1b[2J", "\u{9b}31m", "\u{202e}gpj"];
@@ -83,8 +84,7 @@ async fn names_of_255_bytes_in_any_encoding_arrive_and_get_numbers() {
         {
             std::fs::write(&source, content(len)).unwrap();
             let source = ChunkSource::File(source.clone());
-            let receipt =
-                a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
+            let receipt = a.transfer.send(b.addr(), &source, plan_for("file")).await.unwrap();
             assert!(read(&b.inbox().join(&expected)) == content(len));
             assert_eq!(receipt.name, Some(expected.into()));
         }
@@ -106,7 +106,7 @@ async fn destination_name_cannot_leave_its_directory() {
         },
     );
     let source = ChunkSource::Memory("x".into());
-    let error = a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap_err();
+    let error = a.transfer.send(b.addr(), &source, plan_for("file")).await.unwrap_err();
     assert!(
         matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::BadName),
         "{error}"
@@ -122,8 +122,7 @@ async fn concurrent_files_with_one_name_are_all_stored() {
         .map(|i| {
             let (a, addr) = (Arc::clone(&a), b.addr());
             tokio::spawn(async move {
-                let options =
-                    SendOptions { name: Some("same.bin".into()), ..SendOptions::new("file") };
+                let options = plan_for("file").with(|it| it.set_name(Some("same.bin".into())));
                 a.transfer
                     .send(addr, &ChunkSource::Memory(content(1000 + i).into()), options)
                     .await
@@ -195,8 +194,7 @@ async fn concurrent_files_with_one_name_never_mix() {
             .map(|(node, content)| {
                 let (source, to) = (ChunkSource::File(node.source("same.bin", content)), b.addr());
                 tokio::spawn(async move {
-                    let receipt =
-                        node.transfer.send(to, &source, SendOptions::new("file")).await.unwrap();
+                    let receipt = node.transfer.send(to, &source, plan_for("file")).await.unwrap();
                     // The node owns the directory with the source.
                     drop(node);
                     receipt
@@ -235,7 +233,7 @@ async fn existing_link_is_not_followed() {
     let victim = b.source("victim", b"precious");
     octopii_vfs::create_dir_all_durable(&octopii_vfs::RealVfs, &b.inbox()).unwrap();
     std::os::unix::fs::symlink(&victim, b.inbox().join("f")).unwrap();
-    let options = SendOptions { name: Some("f".into()), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_name(Some("f".into())));
     a.transfer.send(b.addr(), &ChunkSource::Memory("new".into()), options).await.unwrap();
     assert_eq!(read(&victim), b"precious");
     assert_eq!(read(&b.inbox().join("f (1)")), b"new");
@@ -248,7 +246,7 @@ async fn inbox_limits_the_size() {
     let send = |len| {
         let source = ChunkSource::Memory(content(len).into());
         let (a, addr) = (&a, b.addr());
-        async move { a.transfer.send(addr, &source, SendOptions::new("file")).await }
+        async move { a.transfer.send(addr, &source, plan_for("file")).await }
     };
     let error = send(11).await.unwrap_err();
     assert!(

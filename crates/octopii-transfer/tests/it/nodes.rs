@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use octopii_testkit::{eventually, loopback, seeds, world};
 use octopii_transfer::{
     ChunkSource, Destination, Digest, InboxPolicy, Offer, Progress, ReceivePolicy, ReceivedChunk,
-    Refusal, SendOptions, Transfer, TransferError, TransferOptions,
+    Refusal, Transfer, TransferError, TransferOptions, TransferPlan,
 };
 use octopii_transport::{
     ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Executor, PeerRole,
@@ -20,6 +20,7 @@ use octopii_vfs::{RealVfs, Vfs};
 use tokio::sync::watch;
 
 use crate::recording::RecordingVfs;
+use crate::sending::{Adjust, Sending, plan_for};
 
 pub(crate) const BLOCK: usize = 1 << 20;
 
@@ -167,8 +168,8 @@ pub(crate) fn quick_or_soak<T>(quick: T, soak: T) -> T {
 }
 
 /// Options for a file whose receiver reports each block before the next one is sent in full.
-pub(crate) fn slowly() -> SendOptions {
-    SendOptions { rate_limit: NonZeroU64::new(2 * BLOCK as u64), ..SendOptions::new("file") }
+pub(crate) fn slowly() -> TransferPlan {
+    plan_for("file").with(|it| it.set_rate_limit(NonZeroU64::new(2 * BLOCK as u64)))
 }
 
 /// Options for a small disk.
@@ -261,13 +262,13 @@ pub(crate) async fn send_and_cut(
     path: &Path,
     to: &Node,
     bytes: usize,
-    options: SendOptions,
+    options: TransferPlan,
 ) -> u64 {
     let (reports, mut verified) = watch::channel(0);
     let progress = Arc::new(move |now: Progress| {
         reports.send_modify(|most| *most = now.verified.max(*most));
     });
-    let options = SendOptions { progress: Some(progress), ..options };
+    let options = options.with(|it| it.on_progress(progress));
     let source = ChunkSource::File(path.to_owned());
     let cutting = async {
         verified.wait_for(|verified| *verified >= bytes as u64).await.unwrap();

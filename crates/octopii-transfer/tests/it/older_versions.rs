@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_testkit::simulated;
-use octopii_transfer::{ChunkSource, Digest, Existing, InboxPolicy, Receipt, SendOptions};
+use octopii_transfer::{ChunkSource, Digest, Existing, InboxPolicy, Receipt, TransferPlan};
 
 use crate::nodes::{BLOCK, Node, content, names, quick_or_soak, read, sha256};
 use crate::raw::{ACCEPT, ACK, AGAIN, FAIL, Raw, ack_body, data, done, message, opening, repair};
+use crate::sending::{Adjust, Sending, plan_for};
 use crate::tree::put;
 
 /// The longest piece in a list for version 0.1.0.
@@ -26,7 +27,7 @@ pub(crate) fn nodes(old: &[u8]) -> (Node, Node) {
     (a, b)
 }
 
-async fn send(old: &[u8], new: &[u8], options: SendOptions) -> Receipt {
+async fn send(old: &[u8], new: &[u8], options: TransferPlan) -> Receipt {
     let (a, b) = nodes(old);
     let source = ChunkSource::File(a.source("f", new));
     let receipt = a.transfer.send(b.addr(), &source, options).await.unwrap();
@@ -36,8 +37,8 @@ async fn send(old: &[u8], new: &[u8], options: SendOptions) -> Receipt {
     receipt
 }
 
-fn file() -> SendOptions {
-    SendOptions::new("file")
+fn file() -> TransferPlan {
+    plan_for("file")
 }
 
 /// 1 % of the file changes, in parts of 100 KiB.
@@ -101,7 +102,7 @@ async fn edited_files_arrive_as_they_are() {
     for (what, parts, changed) in cases {
         let new = parts.concat();
         for compress in [None, Some(1)] {
-            let receipt = send(&old, &new, SendOptions { compress, ..file() }).await;
+            let receipt = send(&old, &new, file().with(|it| it.set_compress(compress))).await;
             let most = changed + parts.len() * 2 * MARGIN;
             assert!(receipt.sent_bytes <= most as u64, "{what}: {} of {most}", receipt.sent_bytes);
         }
@@ -127,7 +128,7 @@ async fn older_version_can_change_during_the_transfer() {
             fs::File::options().write(true).open(&path).unwrap().set_len(9 * BLOCK as u64).unwrap();
         }
     };
-    let options = SendOptions { progress: Some(Arc::new(cutting)), ..file() };
+    let options = file().with(|it| it.on_progress(Arc::new(cutting)));
     let source = ChunkSource::File(a.source("f", &new));
     let receipt = a.transfer.send(b.addr(), &source, options).await.unwrap();
     assert!(receipt.sent_bytes > 35 * BLOCK as u64, "{}", receipt.sent_bytes);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     AckLevel, ChunkSource, Destination, Digest, Offer, Pipe, ReceivePolicy, ReceivedChunk, Refusal,
-    SendOptions, TransferError, TransferOptions,
+    TransferError, TransferOptions,
 };
 use octopii_vfs::RealVfs;
 use tokio::io::{AsyncReadExt, DuplexStream, duplex};
@@ -16,6 +16,7 @@ use crate::nodes::{BLOCK, Node, content, endpoint, impatient, names, quick, sha2
 use crate::raw::{
     ACCEPT, ACK, AGAIN, FAIL, Raw, accept_body, data, done, opening, opening_with, repair,
 };
+use crate::sending::{Adjust, Sending, plan_for};
 
 const SMALL: usize = 4096;
 
@@ -75,7 +76,7 @@ async fn every_kind_of_content_reaches_the_writer() {
         let (node, _, reader) = receiver(quick());
         let content = if compress.is_some() { vec![7; len] } else { content(len) };
         let (read, source) = (read_all(reader), ChunkSource::File(sender.source("f", &content)));
-        let options = SendOptions { compress, ..SendOptions::new("pipe") };
+        let options = plan_for("pipe").with(|it| it.set_compress(compress));
         let receipt = sender.transfer.send(node.addr(), &source, options).await.unwrap();
         assert_eq!((receipt.level, receipt.digest), (AckLevel::Verified, sha256(&content)));
         assert!(read.await.unwrap() == content, "{len}");
@@ -156,13 +157,13 @@ async fn stalled_reader_stops_the_sender_without_a_timeout() {
     let content = content(16 * BLOCK);
     let source = ChunkSource::Memory(content.clone().into());
     let (reports, progress) = tokio::sync::watch::channel(0);
-    let options = SendOptions {
-        idle_timeout: Duration::from_millis(700),
-        progress: Some(std::sync::Arc::new(move |now| {
-            reports.send_modify(|sent| *sent = now.sent);
-        })),
-        ..SendOptions::new("pipe")
-    };
+    let options = plan_for("pipe").with(|it| {
+        it.set_idle_timeout(Duration::from_millis(700)).on_progress(std::sync::Arc::new(
+            move |now| {
+                reports.send_modify(|sent| *sent = now.sent);
+            },
+        ))
+    });
     let stalling = async {
         eventually("a full pipe", async || pipe.written() > 0).await;
         sleep(Duration::from_secs(9)).await;
@@ -182,7 +183,7 @@ async fn closed_reader_fails_the_sender() {
     let (sender, (node, _, mut reader)) = (Node::new(1), receiver(quick()));
     let source = ChunkSource::Memory(content(20 * BLOCK).into());
     let closing = async move { reader.read_u8().await.unwrap() };
-    let options = SendOptions { retries: 5, ..SendOptions::new("pipe") };
+    let options = plan_for("pipe").with(|it| it.set_retries(5));
     let (sent, _) = tokio::join!(sender.transfer.send(node.addr(), &source, options), closing);
     let error = sent.unwrap_err();
     assert!(matches!(error, TransferError::PeerFailed { .. }), "{error}");

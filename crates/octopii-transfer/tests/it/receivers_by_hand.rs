@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use octopii_testkit::{loopback, simulated};
 use octopii_transfer::{
-    AckLevel, ChunkSource, Digest, Distribution, SendOptions, Topology, TransferError, TransferId,
+    AckLevel, ChunkSource, Digest, Topology, TransferError, TransferId, TransferPlan,
     TransferResult,
 };
 use octopii_transport::{Acceptor, Endpoint, StreamKind};
@@ -18,6 +18,7 @@ use crate::raw::{
     ACCEPT, ACK, AGAIN, Raw, accept_body, ack_body, answer_status, message, opening_with,
     read_offer,
 };
+use crate::sending::{Adjust, Sending, plan_for};
 
 const DONE: u8 = 5;
 const NEED: u8 = 13;
@@ -43,20 +44,20 @@ impl Scene {
     /// Sends a chunk of [`SIZE`] bytes, while `receiving` acts as the receiver.
     async fn send(
         self,
-        options: SendOptions,
+        options: TransferPlan,
         receiving: impl AsyncFnOnce(&mut Acceptor),
     ) -> (TransferResult, Acceptor) {
         let Self { a, receiver, mut acceptor, topology } = self;
         let source = ChunkSource::Memory(content(SIZE).into());
-        let how = Distribution { topology, ..options.into() };
+        let how = options.with(|it| it.set_topology(topology));
         let sending = a.transfer.send_to_all(&source, vec![receiver.local_addr()], how);
         let (mut results, ()) = tokio::join!(sending, receiving(&mut acceptor));
         (results.remove(0), acceptor)
     }
 }
 
-fn retrying(retries: u32) -> SendOptions {
-    SendOptions { retries, ..SendOptions::new("file") }
+fn retrying(retries: u32) -> TransferPlan {
+    plan_for("file").with(|it| it.set_retries(retries))
 }
 
 /// Accepts an offer, and reads until everything was sent.
@@ -120,7 +121,7 @@ async fn unresolved_result_is_outcome_unknown() {
         (Topology::Chain, Some(receiving(30))),
     ];
     for (topology, answer) in cases {
-        let options = SendOptions { idle_timeout: Duration::from_millis(1500), ..retrying(0) };
+        let options = retrying(0).with(|it| it.set_idle_timeout(Duration::from_millis(1500)));
         let scene = scene(topology);
         let receiver = scene.receiver.clone();
         let (result, _acceptor) = scene
@@ -176,7 +177,7 @@ async fn failed_transfer_is_offered_again() {
 #[simulated]
 async fn restarted_receiver_with_all_content_gets_no_other_offer() {
     for topology in TOPOLOGIES {
-        let options = SendOptions { idle_timeout: Duration::from_millis(1500), ..retrying(3) };
+        let options = retrying(3).with(|it| it.set_idle_timeout(Duration::from_millis(1500)));
         let (result, _acceptor) = scene(topology)
             .send(options, async |acceptor| {
                 take_and_cut(acceptor).await;
@@ -202,11 +203,8 @@ async fn content_that_was_never_transmitted_is_offered_again() {
             written.notify_one();
         }
     });
-    let options = SendOptions {
-        progress: Some(progress),
-        rate_limit: NonZeroU64::new(8 << 20),
-        ..retrying(3)
-    };
+    let options =
+        retrying(3).with(|it| it.on_progress(progress).set_rate_limit(NonZeroU64::new(8 << 20)));
     let receiving = async {
         let mut raw = Raw::accept(&mut acceptor).await;
         read_offer(&mut raw).await;
@@ -233,7 +231,7 @@ async fn restarted_receiver_without_all_content_gets_another_offer() {
     let receiver = endpoint(3);
     let mut acceptor = receiver.acceptor(StreamKind::Transfer).unwrap();
     let source = ChunkSource::Memory(content(SIZE).into());
-    let how = Distribution { topology: Topology::Chain, ..retrying(3).into() };
+    let how = retrying(3).with(|it| it.set_topology(Topology::Chain));
     let peers = vec![relay.local_addr(), receiver.local_addr()];
     let sending = a.transfer.send_to_all(&source, peers, how);
     let receiving = async {
@@ -294,18 +292,17 @@ async fn resume_key_is_bound_to_receiver() {
     let data = content(6 << 20);
     let (target, began) = (other.addr(), Arc::new(Notify::new()));
     let told = Arc::clone(&began);
-    let options = SendOptions {
-        name: Some("f".into()),
-        // The other receiver must not finish before the attempt to take over.
-        rate_limit: NonZeroU64::new(2 << 20),
-        progress: Some(Arc::new(move |p| {
-            if p.peer == target && p.verified > 0 {
-                told.notify_one();
-            }
-        })),
-        ..retrying(1)
-    };
-    let how = Distribution { topology: Topology::Chain, ..options.into() };
+    let options = retrying(1).with(|it| {
+        it.set_name(Some("f".into()))
+            // The other receiver must not finish before the attempt to take over.
+            .set_rate_limit(NonZeroU64::new(2 << 20))
+            .on_progress(Arc::new(move |p| {
+                if p.peer == target && p.verified > 0 {
+                    told.notify_one();
+                }
+            }))
+    });
+    let how = options.with(|it| it.set_topology(Topology::Chain));
     let source = ChunkSource::Memory(data.clone().into());
     let sending = a.transfer.send_to_all(&source, vec![receiver.local_addr(), target], how);
     let taking_over = async {
@@ -347,7 +344,7 @@ async fn invalid_ack_is_rejected() {
         (body(3, 0, right), is_mismatch),
         (body(3, size, Digest::of(b"")), is_mismatch),
     ];
-    let options = || SendOptions { ack: Some(AckLevel::Durable), ..retrying(0) };
+    let options = || retrying(0).with(|it| it.set_ack(Some(AckLevel::Durable)));
     for topology in TOPOLOGIES {
         let acknowledge =
             async |acceptor: &mut Acceptor| take_and_acknowledge(acceptor, &whole()).await;

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use octopii_testkit::loopback::{self, Link};
 use octopii_testkit::simulated;
-use octopii_transfer::{ChunkSource, Distribution, SendOptions, Topology};
+use octopii_transfer::{ChunkSource, Topology};
 use tokio::time::{Instant, sleep};
 
 use crate::nodes::{BLOCK, Node, content, read};
+use crate::sending::{Adjust, Sending, plan_for};
 
 const MBIT: u64 = 125_000;
 
@@ -47,8 +48,8 @@ impl Fleet {
         let data = content(len);
         let source = ChunkSource::File(self.sender.source(name, &data));
         let addrs: Vec<_> = self.peers.iter().map(Node::addr).collect();
-        let options = SendOptions { rate_limit: self.rate_limit, ..SendOptions::new("file") };
-        let how = Distribution { topology: Topology::Chain, ..options.into() };
+        let options = plan_for("file").with(|it| it.set_rate_limit(self.rate_limit));
+        let how = options.with(|it| it.set_topology(Topology::Chain));
 
         let before = self.uploaded().await;
         let start = Instant::now();

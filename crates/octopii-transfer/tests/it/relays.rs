@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use octopii_testkit::{eventually, loopback, simulated};
 use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, Distribution, Existing, SendOptions, Topology,
-    TransferError, TransferOptions, TransferResult, TransferStatus,
+    AckLevel, ChunkSource, Destination, Existing, Topology, TransferError, TransferOptions,
+    TransferPlan, TransferResult, TransferStatus,
 };
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
@@ -20,9 +20,10 @@ use crate::nodes::{
     read, slowly,
 };
 use crate::recording::RecordingVfs;
+use crate::sending::{Adjust, Sending, plan_for};
 
-fn chain(send: SendOptions) -> Distribution {
-    Distribution { topology: Topology::Chain, ..send.into() }
+fn chain(send: TransferPlan) -> TransferPlan {
+    send.with(|it| it.set_topology(Topology::Chain))
 }
 
 fn addrs(peers: &[Node]) -> Vec<SocketAddr> {
@@ -60,8 +61,7 @@ async fn sender_uploads_chunk_about_once() {
         let source = ChunkSource::File(a.source("f", &data));
         let before = uploaded(&a, &addrs(&peers)).await;
         // The size of the chunk is enough to select a chain.
-        let results =
-            a.transfer.send_to_all(&source, addrs(&peers), SendOptions::new("file")).await;
+        let results = a.transfer.send_to_all(&source, addrs(&peers), plan_for("file")).await;
         assert_all_have(&peers, &results, &data);
         let sent = uploaded(&a, &addrs(&peers)).await - before;
         assert!(sent < len as u64 * 5 / 4, "{sent} bytes uploaded for {len}");
@@ -100,7 +100,7 @@ async fn small_and_empty_chunks_are_relayed() {
             let _ = std::fs::remove_file(peer.inbox().join("f"));
         }
         let data = content(len);
-        let options = SendOptions { name: Some("f".into()), ..SendOptions::new("file") };
+        let options = plan_for("file").with(|it| it.set_name(Some("f".into())));
         let source = ChunkSource::Memory(data.clone().into());
         let results = a.transfer.send_to_all(&source, addrs(&peers), chain(options)).await;
         assert_all_have(&peers, &results, &data);
@@ -117,8 +117,7 @@ async fn receivers_into_memory_do_not_relay() {
         .map(|peer| peer.receive_into("file", Destination::Memory { limit: 64 << 20 }))
         .collect();
     let source = ChunkSource::Memory(data.clone().into());
-    let results =
-        a.transfer.send_to_all(&source, addrs(&peers), chain(SendOptions::new("file"))).await;
+    let results = a.transfer.send_to_all(&source, addrs(&peers), chain(plan_for("file"))).await;
     for (result, arrival) in results.iter().zip(arrivals) {
         assert!(result.success, "{result:?}");
         let chunk = next_event(&arrival).await.received();
@@ -151,8 +150,7 @@ async fn corrupt_relay_block_is_detected() {
     disks.iter().for_each(|disk| disk.rot(BLOCK as u64 + 123_456, 0, usize::MAX));
     let data = content(12 * BLOCK);
     let source = ChunkSource::File(a.source("f", &data));
-    let results =
-        a.transfer.send_to_all(&source, addrs(&peers), chain(SendOptions::new("file"))).await;
+    let results = a.transfer.send_to_all(&source, addrs(&peers), chain(plan_for("file"))).await;
     assert!(disks.iter().any(|disk| disk.lies() > 0), "no receiver relayed content");
     assert_all_have(&peers, &results, &data);
     let everyone: Vec<_> = peers.iter().chain([&a]).collect();
@@ -176,8 +174,7 @@ async fn source_read_error_is_detected() {
         let data = content(20 * BLOCK);
         disk.rot(BLOCK as u64 + 123_456, 1, times);
         let source = ChunkSource::File(a.source("f", &data));
-        let results =
-            a.transfer.send_to_all(&source, addrs(&peers), chain(SendOptions::new("file"))).await;
+        let results = a.transfer.send_to_all(&source, addrs(&peers), chain(plan_for("file"))).await;
         assert!((1..20).contains(&disk.lies()), "{} wrong reads", disk.lies());
         if times == 1 {
             assert_all_have(&peers, &results, &data);
@@ -205,19 +202,19 @@ async fn lost_relay_is_bypassed() {
 
         let data = content(2 * BLOCK);
         let source = ChunkSource::File(a.source("f", &data));
-        let options = SendOptions {
-            // When the receiver has a part of the chunk, its endpoint ends without closing the
-            // connection.
-            progress: Some(Arc::new(move |progress| {
-                if progress.peer == doomed_addr
-                    && progress.verified > 0
-                    && let Some(node) = doomed.lock().unwrap().take()
-                {
-                    drop(node);
-                }
-            })),
-            ..slowly()
-        };
+        let options = slowly().with(|it| {
+            it
+                // When the receiver has a part of the chunk, its endpoint ends without closing the
+                // connection.
+                .on_progress(Arc::new(move |progress| {
+                    if progress.peer == doomed_addr
+                        && progress.verified > 0
+                        && let Some(node) = doomed.lock().unwrap().take()
+                    {
+                        drop(node);
+                    }
+                }))
+        });
         let mut results = a.transfer.send_to_all(&source, to, chain(options)).await;
         let lost = results.remove(victim);
         assert!(!lost.success && lost.error.is_some() && !lost.checksum_verified, "{lost:?}");
@@ -247,7 +244,7 @@ async fn call_returns_with_quorum_and_others_continue() {
         let events = receive_late(&peers[2]);
         let data = content(BLOCK);
         let source = ChunkSource::File(a.source("f", &data));
-        let how = Distribution { topology, quorum: Some(2), ..SendOptions::new("file").into() };
+        let how = plan_for("file").with(|it| it.set_topology(topology).set_quorum(Some(2)));
         let results = a.transfer.send_to_all(&source, addrs(&peers), how).await;
         assert_all_have(&peers[..2], &results[..2], &data);
         assert!(matches!(results[2].error, Some(TransferError::Unfinished)), "{results:?}");
@@ -265,8 +262,8 @@ async fn background_transfers_end_with_service() {
         let _inbox = peers[0].open_inbox();
         let events = receive_late(&peers[1]);
         let source = ChunkSource::Memory(content(BLOCK).into());
-        let send = SendOptions { name: Some("f".into()), ..SendOptions::new("file") };
-        let how = Distribution { topology, quorum: Some(1), ..send.into() };
+        let send = plan_for("file").with(|it| it.set_name(Some("f".into())));
+        let how = send.with(|it| it.set_topology(topology).set_quorum(Some(1)));
         let results = a.transfer.send_to_all(&source, addrs(&peers), how).await;
         assert!(matches!(results[1].error, Some(TransferError::Unfinished)), "{results:?}");
 
@@ -285,7 +282,7 @@ async fn call_returns_if_quorum_is_impossible() {
     let peers: Vec<_> = (2..5).map(Node::new).collect();
     receive_late(&peers[2]);
     let source = ChunkSource::Memory("abc".into());
-    let how = Distribution { quorum: Some(2), ..SendOptions::new("file").into() };
+    let how = plan_for("file").with(|it| it.set_quorum(Some(2)));
     let results = a.transfer.send_to_all(&source, addrs(&peers), how).await;
     assert!(matches!(results[0].error, Some(TransferError::Refused { .. })), "{results:?}");
     assert!(matches!(results[2].error, Some(TransferError::Unfinished)), "{results:?}");
@@ -316,7 +313,7 @@ async fn chosen_id_applies_to_first_peer() {
     let peers: Vec<_> = (2..4).map(Node::new).collect();
     let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
     let id = octopii_transfer::TransferId::random();
-    let options = SendOptions { id: Some(id), name: Some("f".into()), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_id(Some(id)).set_name(Some("f".into())));
     let source = ChunkSource::Memory(content(BLOCK).into());
     let results = a.transfer.send_to_all(&source, addrs(&peers), chain(options)).await;
     assert!(results.iter().all(|r| r.success), "{results:?}");
@@ -339,14 +336,13 @@ impl Watch {
 
     /// Returns options that record the progress. The rate limit gives the tests time
     /// to interrupt the transfer.
-    fn options(&self) -> SendOptions {
+    fn options(&self) -> TransferPlan {
         let seen = self.clone();
-        SendOptions {
-            progress: Some(Arc::new(move |p| {
+        slowly().with(|it| {
+            it.on_progress(Arc::new(move |p| {
                 seen.0.lock().unwrap().insert(p.peer, (p.resumed, p.verified));
-            })),
-            ..slowly()
-        }
+            }))
+        })
     }
 }
 
@@ -362,7 +358,7 @@ async fn interrupted_receiver_resumes() {
             let _ = std::fs::remove_file(peer.inbox().join("f"));
         }
         let watch = Watch::default();
-        let how = chain(SendOptions { retries: 3, ..watch.options() });
+        let how = chain(watch.options().with(|it| it.set_retries(3)));
         let cutting = async {
             eventually("a checkpoint", async || watch.of(victim).1 >= CHECKPOINT as u64).await;
             a.endpoint.connect(victim).await.unwrap().close("cut");
@@ -481,7 +477,7 @@ async fn change_after_hashing_is_an_error() {
         }
     });
 
-    let how = chain(SendOptions { progress: Some(progress), ..slowly() });
+    let how = chain(slowly().with(|it| it.on_progress(progress)));
     let results = a.transfer.send_to_all(&ChunkSource::File(path), addrs(&peers), how).await;
     for result in results {
         assert!(matches!(result.error, Some(TransferError::SourceChanged(_))), "{result:?}");

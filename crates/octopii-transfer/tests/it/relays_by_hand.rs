@@ -4,14 +4,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use octopii_testkit::{eventually, simulated};
-use octopii_transfer::{
-    ChunkSource, Destination, Distribution, Existing, SendOptions, Topology, TransferOptions,
-};
+use octopii_transfer::{ChunkSource, Destination, Existing, Topology, TransferOptions};
 use octopii_transport::{Acceptor, Endpoint, EndpointOptions, Limits, StreamError, StreamKind};
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
 use crate::nodes::{Node, content, endpoint, endpoint_with, impatient, names, quick, read, sha256};
 use crate::raw::{ACCEPT, ACK, AGAIN, FAIL, REFUSE, Raw, accept_body, done, message, repair};
+use crate::sending::{Adjust, Sending, plan_for};
 
 const BLOCK: u32 = 4096;
 const KEY: u128 = 0x0123_4567_89ab_cdef;
@@ -524,7 +523,7 @@ async fn a_sender_that_waits_for_room_sends_a_damaged_block_again() {
     let mut acceptors =
         receivers.each_ref().map(|receiver| receiver.acceptor(StreamKind::Transfer).unwrap());
     let source = ChunkSource::Memory(vec![7; 20 << 20].into());
-    let options = Distribution { topology: Topology::Chain, ..SendOptions::new("file").into() };
+    let options = plan_for("file").with(|it| it.set_topology(Topology::Chain));
     let sending = sender.transfer.send_to_all(
         &source,
         receivers.each_ref().map(Endpoint::local_addr).to_vec(),

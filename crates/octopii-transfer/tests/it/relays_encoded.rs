@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use octopii_testkit::simulated;
 use octopii_transfer::{
-    ChunkSource, Distribution, Existing, InboxPolicy, SendOptions, Topology, TransferOptions,
+    ChunkSource, Existing, InboxPolicy, Topology, TransferOptions, TransferPlan,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
@@ -15,6 +15,7 @@ use octopii_vfs::RealVfs;
 use crate::compressed::text;
 use crate::nodes::{BLOCK, Node, content, endpoint, names, quick, read, sha256};
 use crate::raw::{ACCEPT, ACK, REFUSE, Raw, accept_body, ack_body, message};
+use crate::sending::{Adjust, Sending, plan_for};
 use crate::tree::{put, read_tree};
 
 /// Returns a peer that replaces its file `f`, which has the content `old`.
@@ -33,18 +34,18 @@ fn addrs(peers: &[Node]) -> Vec<SocketAddr> {
     peers.iter().map(Node::addr).collect()
 }
 
-fn options(compress: Option<i32>) -> SendOptions {
-    SendOptions { compress, ..SendOptions::new("file") }
+fn options(compress: Option<i32>) -> TransferPlan {
+    plan_for("file").with(|it| it.set_compress(compress))
 }
 
 /// Requires relays for a chunk of any size.
-fn chain(options: SendOptions) -> Distribution {
-    Distribution { topology: Topology::Chain, ..options.into() }
+fn chain(options: TransferPlan) -> TransferPlan {
+    options.with(|it| it.set_topology(Topology::Chain))
 }
 
 /// Sends `new` to all peers, and checks their files. Returns the content bytes that the sender has
 /// uploaded.
-async fn distribute(a: &Node, peers: &[Node], new: &[u8], how: Distribution) -> usize {
+async fn distribute(a: &Node, peers: &[Node], new: &[u8], how: TransferPlan) -> usize {
     let source = ChunkSource::File(a.source("f", new));
     let results = a.transfer.send_to_all(&source, addrs(peers), how).await;
     for (peer, result) in peers.iter().zip(&results) {
@@ -90,10 +91,10 @@ async fn directory_is_compressed_and_uploaded_once() {
     let data = text(3 * BLOCK);
     put(&a.tree(), "large", &data);
     data.chunks(50_000).enumerate().for_each(|(n, small)| put(&a.tree(), &n.to_string(), small));
-    let (compress, rate_limit) = (Some(SendOptions::COMPRESS_AUTO), NonZeroU64::new(BLOCK as u64));
-    let options = SendOptions { compress, rate_limit, ..SendOptions::new("tree") };
-    let to = peers.iter().map(|peer| (peer.addr(), options.clone().into())).collect();
-    let results = a.transfer.send_tree_to_all(a.tree(), to).await;
+    let (compress, rate_limit) = (Some(TransferPlan::COMPRESS_AUTO), NonZeroU64::new(BLOCK as u64));
+    let options = plan_for("tree").with(|it| it.set_compress(compress).set_rate_limit(rate_limit));
+    let to = peers.iter().map(Node::addr).collect();
+    let results = a.transfer.send_tree_to_all(a.tree(), to, options).await;
     let uploaded: u64 = results.into_iter().map(|result| result.unwrap().sent_bytes).sum();
     assert!(uploaded < 2 * BLOCK as u64, "{uploaded}");
     peers
@@ -145,7 +146,7 @@ fn changed(old: &[u8], new: &[u8]) -> Vec<u8> {
 #[simulated]
 async fn peers_with_the_same_version_share_one_difference() {
     let old = content(8 * BLOCK + 9);
-    for (compress, most) in [(None, 12 * CHANGE), (Some(SendOptions::COMPRESS_AUTO), 8 * CHANGE)] {
+    for (compress, most) in [(None, 12 * CHANGE), (Some(TransferPlan::COMPRESS_AUTO), 8 * CHANGE)] {
         let new = [b"moved", &changed(&old, &text(BLOCK))[..]].concat();
         let peers = [2, 3, 4, 5].map(|id| peer(id, Some(&old)));
         let uploaded = distribute(&Node::new(1), &peers, &new, options(compress).into()).await;
@@ -162,8 +163,8 @@ async fn large_files_of_a_directory_share_one_difference() {
     let new = [&changed(&old, &content(BLOCK))[..], b"longer"].concat();
     for (data, most) in [(&old, 5 * BLOCK), (&new, 6 * CHANGE)] {
         put(&a.tree(), "sub/large", data);
-        let to = peers.iter().map(|peer| (peer.addr(), SendOptions::new("tree").into())).collect();
-        let results = a.transfer.send_tree_to_all(a.tree(), to).await;
+        let to = peers.iter().map(Node::addr).collect();
+        let results = a.transfer.send_tree_to_all(a.tree(), to, plan_for("tree")).await;
         let uploaded: u64 = results.into_iter().map(|result| result.unwrap().sent_bytes).sum();
         assert!(uploaded < most as u64, "{uploaded}");
         peers.iter().for_each(|peer| {
@@ -223,11 +224,8 @@ async fn difference_passes_a_lost_relay() {
                 drop(doomed.lock().unwrap().take());
             }
         });
-        let options = SendOptions {
-            progress: Some(progress),
-            rate_limit: NonZeroU64::new(130_000),
-            ..options(None)
-        };
+        let options = options(None)
+            .with(|it| it.on_progress(progress).set_rate_limit(NonZeroU64::new(130_000)));
         let mut results = a
             .transfer
             .send_to_all(&ChunkSource::File(a.source("f", &new)), to, chain(options))
@@ -258,11 +256,8 @@ async fn older_version_can_change_while_its_difference_is_relayed() {
             files.iter().for_each(write);
         }
     });
-    let options = SendOptions {
-        progress: Some(progress),
-        rate_limit: NonZeroU64::new(1_000_000),
-        ..options(None)
-    };
-    let uploaded = distribute(&Node::new(1), &peers, &new, options.into()).await;
+    let options = options(None)
+        .with(|it| it.on_progress(progress).set_rate_limit(NonZeroU64::new(1_000_000)));
+    let uploaded = distribute(&Node::new(1), &peers, &new, options).await;
     assert!((BLOCK / 4 + 11 * CHANGE..2 * BLOCK).contains(&uploaded), "{uploaded}");
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Existing, FailureCode, SendOptions, TransferError, TransferId,
+    ChunkSource, Destination, Digest, Existing, FailureCode, TransferError, TransferId,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
@@ -15,6 +15,7 @@ use crate::raw::{
     ACCEPT, ACK, AGAIN, FAIL, Raw, accept_body, ack_body, data, done, message, opening,
     opening_with, query, read_offer, repair,
 };
+use crate::sending::{Adjust, Sending, plan_for};
 
 const SMALL: usize = 4096;
 
@@ -178,7 +179,7 @@ async fn sender_repairs_requested_blocks() {
         let _ = raw.send.stopped().await;
     });
     let source = ChunkSource::File(a.source("f", &content));
-    a.transfer.send(by_hand.local_addr(), &source, SendOptions::new("file")).await.unwrap();
+    a.transfer.send(by_hand.local_addr(), &source, plan_for("file")).await.unwrap();
     receiving.await.unwrap();
 }
 
@@ -211,7 +212,7 @@ async fn source_changed_before_a_repair_is_an_error() {
         });
         let error = a
             .transfer
-            .send(by_hand.local_addr(), &ChunkSource::File(path), SendOptions::new("file"))
+            .send(by_hand.local_addr(), &ChunkSource::File(path), plan_for("file"))
             .await
             .unwrap_err();
         match case {
@@ -236,11 +237,9 @@ async fn irreparable_damage_leaves_no_file() {
     eventually("removal of the partial file", async || names(&node.inbox()).is_empty()).await;
     let honest = Node::new(3);
     let source = ChunkSource::Memory("abc".into());
-    let options =
-        SendOptions { timeout: Some(Duration::from_secs(20)), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_timeout(Some(Duration::from_secs(20))));
     honest.transfer.send(node.addr(), &source, options).await.unwrap();
-    let refused =
-        honest.transfer.send(node.addr(), &source, SendOptions::new("none")).await.unwrap_err();
+    let refused = honest.transfer.send(node.addr(), &source, plan_for("none")).await.unwrap_err();
     assert!(
         matches!(&refused, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::UnknownPurpose)
     );
@@ -310,7 +309,7 @@ async fn sender_retries_if_the_connection_is_lost_after_the_last_block() {
         raw.send.finish().unwrap();
         let _ = raw.send.stopped().await;
     });
-    let options = SendOptions { retries: 1, ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_retries(1));
     let source = ChunkSource::Memory(content.into());
     a.transfer.send(by_hand.local_addr(), &source, options).await.unwrap();
     receiving.await.unwrap();

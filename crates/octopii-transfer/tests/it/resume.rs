@@ -8,8 +8,8 @@ use std::time::Duration;
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     AckLevel, ChunkSource, Destination, Existing, FailureCode, InboxPolicy, Offer, Receipt,
-    ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Transfer, TransferError, TransferId,
-    TransferOptions, TransferStatus,
+    ReceivePolicy, ReceivedChunk, Refusal, Transfer, TransferError, TransferId, TransferOptions,
+    TransferPlan, TransferStatus,
 };
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
@@ -19,6 +19,7 @@ use crate::nodes::{
 };
 use crate::raw::{ACCEPT, ACK, AGAIN, Raw, accept_body, data, done, opening_with, repair};
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, plan_for};
 
 const SIZE: usize = CHECKPOINT + 2 * BLOCK;
 
@@ -64,7 +65,7 @@ impl Scene {
         self.cut_with(&self.sender(1), CHECKPOINT, slowly()).await;
     }
 
-    pub(crate) async fn cut_with(&self, sender: &Node, bytes: usize, options: SendOptions) {
+    pub(crate) async fn cut_with(&self, sender: &Node, bytes: usize, options: TransferPlan) {
         send_and_cut(sender, &self.path, &self.b, bytes, options).await;
         // Waits until the receiver has released the partial file.
         let inbox = self.b.inbox();
@@ -87,7 +88,7 @@ impl Scene {
 
     async fn send(&self, sender: &Node) -> Receipt {
         let source = ChunkSource::File(self.path.clone());
-        sender.transfer.send(self.b.addr(), &source, SendOptions::new("file")).await.unwrap()
+        sender.transfer.send(self.b.addr(), &source, plan_for("file")).await.unwrap()
     }
 
     pub(crate) fn arrived_whole(&self, receipt: &Receipt) {
@@ -113,7 +114,7 @@ async fn another_process_goes_on_from_what_was_synced() {
     let disk = RecordingVfs::default();
     disk.hang_reads_from(Some(4 * CHECKPOINT as u64));
     let first = scene.sender_with(1, disk.shared());
-    scene.cut_with(&first, 2 * CHECKPOINT, SendOptions::new("file")).await;
+    scene.cut_with(&first, 2 * CHECKPOINT, plan_for("file")).await;
     disk.hang_reads_from(None);
 
     let receipt = scene.send(&scene.sender(3)).await;
@@ -148,8 +149,7 @@ async fn transfer_resumes_after_a_cut_during_refinement() {
     scene.b.transfer.receive("file", InboxPolicy::new(scene.b.inbox()).existing(Existing::Replace));
     std::fs::create_dir(scene.b.inbox()).unwrap();
     std::fs::write(scene.b.inbox().join("source"), &old).unwrap();
-    let options =
-        SendOptions { rate_limit: std::num::NonZeroU64::new(100_000), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_rate_limit(std::num::NonZeroU64::new(100_000)));
     scene.cut_with(&scene.sender(1), 8 * BLOCK, options).await;
     assert!(read(&scene.b.inbox().join("source")) == old);
     let receipt = scene.send(&scene.sender(3)).await;
@@ -165,7 +165,7 @@ async fn files_below_durable_resume() {
     for level in [AckLevel::Received, AckLevel::Verified] {
         let scene = scene();
         let sender = scene.sender(1);
-        let options = SendOptions { ack: Some(level), ..slowly() };
+        let options = slowly().with(|it| it.set_ack(Some(level)));
 
         scene.cut_with(&sender, CHECKPOINT, options.clone()).await;
         let (sender, source) = (scene.sender(3), ChunkSource::File(scene.path.clone()));
@@ -208,7 +208,7 @@ async fn a_receiver_that_ends_in_the_middle_leaves_what_was_synced() {
     endpoint.close(Duration::from_secs(5)).await;
     let again = Node { dir, ..Node::new(2) };
     again.open_inbox();
-    let receipt = a.transfer.send(again.addr(), &source, SendOptions::new("file")).await.unwrap();
+    let receipt = a.transfer.send(again.addr(), &source, plan_for("file")).await.unwrap();
     assert!(receipt.resumed >= 16 << 20, "{}", receipt.resumed);
     assert!(read(&inbox.join("source")) == data);
 }
@@ -230,13 +230,8 @@ async fn a_lost_connection_is_made_again_and_the_transfer_goes_on() {
         }
     });
 
-    let options = SendOptions {
-        progress: Some(progress),
-
-        retries: 3,
-        name: Some("source".into()),
-        ..slowly()
-    };
+    let options =
+        slowly().with(|it| it.on_progress(progress).set_retries(3).set_name(Some("source".into())));
     let source = ChunkSource::Memory(scene.data.clone().into());
     let receipt = a.transfer.send(to, &source, options).await.unwrap();
     assert_eq!((cut.load(Ordering::Relaxed), receipt.resumed), (2, 2 * CHECKPOINT as u64));
@@ -258,7 +253,7 @@ async fn a_new_sender_takes_over_from_a_silent_one() {
         }
     });
 
-    let options = SendOptions { progress: Some(progress), ..slowly() };
+    let options = slowly().with(|it| it.on_progress(progress));
     let source = ChunkSource::File(scene.path.clone());
     let sending = first.transfer.send(scene.b.addr(), &source, options);
     let taking_over = async {
@@ -284,7 +279,7 @@ async fn a_busy_handler_is_not_taken_for_a_damaged_partial_file() {
 
     let source = ChunkSource::File(scene.path.clone());
     let sender = scene.sender(3);
-    let sending = sender.transfer.send(scene.b.addr(), &source, SendOptions::new("file"));
+    let sending = sender.transfer.send(scene.b.addr(), &source, plan_for("file"));
     let error = sending.await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("database is down"), "{error}");
     assert_eq!(names(&scene.b.inbox()), ["source"]);
@@ -460,7 +455,7 @@ async fn who_does_not_want_it_begins_anew_and_leaves_nothing() {
     scene.interrupt().await;
     let a = scene.sender(3);
     let source = ChunkSource::File(scene.path.clone());
-    let options = SendOptions { resume: false, ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_resume(false));
     let receipt = a.transfer.send(scene.b.addr(), &source, options).await.unwrap();
     assert_eq!(receipt.resumed, 0);
     // The older partial file stays for a transfer that resumes.
@@ -615,7 +610,7 @@ async fn first_checkpoint_syncs_the_directory() {
     std::fs::create_dir(b.inbox()).unwrap();
     b.open_inbox();
     let source = ChunkSource::File(a.source("f", &content(35 * BLOCK)));
-    a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
+    a.transfer.send(b.addr(), &source, plan_for("file")).await.unwrap();
     let mut syncs = disk.record();
     syncs.retain(|op| [Op::SyncData, Op::SyncDir, Op::Rename].contains(op));
     syncs.dedup();

@@ -4,18 +4,19 @@ use std::fs;
 use std::time::Duration;
 
 use octopii_testkit::simulated;
-use octopii_transfer::{ChunkSource, Distribution, Existing, InboxPolicy, SendOptions, Topology};
+use octopii_transfer::{ChunkSource, Existing, InboxPolicy, Topology, TransferPlan};
 use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
 use tokio::time::{sleep, timeout};
 
 use crate::nodes::{BLOCK, Node, content, endpoint, impatient, read};
 use crate::raw::{ACCEPT, Raw, message, read_offer};
+use crate::sending::{Adjust, Sending, plan_for};
 
 const SIZE: usize = 8 * BLOCK;
 
-fn options() -> SendOptions {
-    SendOptions { name: Some("f".into()), ..SendOptions::new("file") }
+fn options() -> TransferPlan {
+    plan_for("file").with(|it| it.set_name(Some("f".into())))
 }
 
 /// Returns a peer with an older version of the file `f`.
@@ -38,7 +39,7 @@ async fn while_occupied(a: &Node, test: impl Future<Output = ()>) {
         receivers.iter().map(|r| r.acceptor(StreamKind::Transfer).unwrap()).collect();
     let addrs: Vec<_> = receivers.iter().map(|receiver| receiver.local_addr()).collect();
     let source = ChunkSource::Memory(vec![1; 64 * BLOCK].into());
-    let direct = Distribution { topology: Topology::Direct, ..options().into() };
+    let direct = options().with(|it| it.set_topology(Topology::Direct));
     let occupying = async {
         let mut streams = Vec::new();
         for acceptor in &mut acceptors {

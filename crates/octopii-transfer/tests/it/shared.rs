@@ -9,13 +9,14 @@ use std::sync::Arc;
 use octopii_testkit::simulated;
 use octopii_transfer::{
     ChunkSource, Destination, Digest, Existing, Offer, ReceivePolicy, ReceivedChunk, Refusal,
-    SendOptions, SharedDir, SourceError, TransferError,
+    SharedDir, SourceError, TransferError,
 };
 use octopii_vfs::{DirHandle, RealVfs, Vfs, VfsLayer};
 
 use crate::nodes::{
     BLOCK, CHECKPOINT, Node, content, names, quick, read, send_and_cut, sha256, slowly,
 };
+use crate::sending::{Adjust, Sending, plan_for};
 use crate::tree::put;
 
 #[test]
@@ -83,7 +84,14 @@ async fn directory_that_becomes_a_link_is_not_sent() {
     let (a, b) = (Node::with(1, Arc::clone(&vfs), quick()), Node::new(2));
     b.open_trees(|inbox| inbox);
     let dir = SharedDir::open(&vfs, home.join("root")).unwrap();
-    let sent = a.transfer.send_shared(b.addr(), &dir, "inside", SendOptions::new("tree")).await;
+    let sent = a
+        .transfer
+        .send(
+            b.addr(),
+            octopii_transfer::Source::shared(dir.clone(), "inside".into()),
+            plan_for("tree"),
+        )
+        .await;
     assert!(matches!(sent, Err(TransferError::Source(SourceError::Replaced(_)))), "{sent:?}");
     assert!(names(&b.inbox()).is_empty(), "{:?}", names(&b.inbox()));
 }
@@ -114,7 +122,7 @@ async fn content_with_another_digest_is_discarded() {
     b.transfer.receive("file", Only(b.inbox(), sha256(&right)));
     let send = async |name: &str, data: &[u8]| {
         let source = ChunkSource::File(a.source(name, data));
-        a.transfer.send(b.addr(), &source, SendOptions::new("file")).await
+        a.transfer.send(b.addr(), &source, plan_for("file")).await
     };
     let refused = send("wrong", &wrong).await;
     assert!(matches!(refused, Err(TransferError::DigestMismatch(_))), "{refused:?}");
@@ -132,7 +140,7 @@ async fn senders_of_the_same_content_continue_each_others_partial_files() {
         (b.source("source", &data), b.source("other", &content(6 * BLOCK + 1)[1..]));
 
     let options =
-        SendOptions { content: Some(sha256(&data)), name: Some("source".into()), ..slowly() };
+        slowly().with(|it| it.set_digest(Some(sha256(&data))).set_name(Some("source".into())));
     send_and_cut(&Node::new(1), &other, &b, CHECKPOINT, options.clone()).await;
     let verified = send_and_cut(&Node::new(3), &path, &b, CHECKPOINT, options.clone()).await;
     let receipt =

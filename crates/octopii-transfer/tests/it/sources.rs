@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use octopii_testkit::{eventually, loopback, simulated};
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Location, Phase, ProgressStream, SendOptions, TransferError,
+    ChunkSource, Destination, Digest, Location, Phase, ProgressStream, TransferError,
     TransferOptions,
 };
 use octopii_transport::EndpointOptions;
@@ -21,6 +21,7 @@ use crate::nodes::{
     BLOCK, CHECKPOINT, Node, content, endpoint_with, impatient, names, next_event, quick,
     quick_or_soak, read, send_and_cut, sha256, slowly,
 };
+use crate::sending::{Adjust, Sending, plan_for};
 
 #[simulated]
 async fn stream_of_unknown_length_arrives() {
@@ -32,7 +33,7 @@ async fn stream_of_unknown_length_arrives() {
         let (mut write, read_half) = tokio::io::duplex(70_000);
         let feeding = data.clone();
         tokio::spawn(async move { write.write_all(&feeding).await });
-        let options = SendOptions { name: Some(format!("s{len}")), ..SendOptions::new("file") };
+        let options = plan_for("file").with(|it| it.set_name(Some(format!("s{len}"))));
         let receipt = a.transfer.send_stream(b.addr(), read_half, options).await.unwrap();
         assert_eq!((receipt.bytes, receipt.digest), (len as u64, sha256(&data)));
         let chunk = arrived.try_recv().unwrap();
@@ -56,7 +57,7 @@ async fn slow_stream_arrives_without_delay() {
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     };
-    let options = SendOptions { name: Some("s".into()), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_name(Some("s".into())));
     let (sent, ()) = tokio::join!(a.transfer.send_stream(b.addr(), read_half, options), feeding);
     assert_eq!(sent.unwrap().digest, Digest::of(&[0, 1, 2, 3, 4, 5, 6, 7]));
     assert_eq!(read(&b.inbox().join("s")), [0, 1, 2, 3, 4, 5, 6, 7]);
@@ -76,7 +77,8 @@ async fn silent_source_keeps_its_stream() {
         tokio::time::sleep(13 * idle_timeout).await;
         write.write_all(b"tail").await
     };
-    let options = SendOptions { name: Some("s".into()), idle_timeout, ..SendOptions::new("file") };
+    let options =
+        plan_for("file").with(|it| it.set_name(Some("s".into())).set_idle_timeout(idle_timeout));
     let (sent, fed) = tokio::join!(a.transfer.send_stream(b.addr(), read_half, options), feeding);
     assert_eq!((sent.unwrap().bytes, fed.ok()), (9, Some(())));
     assert_eq!(read(&b.inbox().join("s")), b"head tail");
@@ -93,7 +95,7 @@ async fn dead_sender_of_a_silent_stream_is_detected() {
     let (progress, mut reports) = ProgressStream::new();
     let (mut write, read_half) = tokio::io::duplex(100);
     write.write_all(b"head").await.unwrap();
-    let options = SendOptions { progress: Some(Arc::new(progress)), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.on_progress(Arc::new(progress)));
 
     let dying = async {
         while reports.next().await.unwrap().verified < 4 {}
@@ -110,14 +112,26 @@ async fn asking_a_receiver_keeps_its_partial_file() {
     let (a, b, c) = (Node::new(1), Node::new(2), Node::new(3));
     b.open_inbox();
     let data = content(6 * BLOCK);
-    let options = SendOptions { content: Some(sha256(&data)), ..slowly() };
+    let options = slowly().with(|it| it.set_digest(Some(sha256(&data))));
 
     let path = a.source("big", &data);
     send_and_cut(&a, &path, &b, CHECKPOINT, options.clone()).await;
     let source = ChunkSource::File(path);
-    assert!(c.transfer.would_send(b.addr(), &source, options.clone()).await.unwrap());
+    assert!(
+        c.transfer
+            .would_execute((&source).into(), vec![b.addr()], options.clone())
+            .await
+            .remove(0)
+            .unwrap()
+    );
     assert!(c.transfer.send(b.addr(), &source, options.clone()).await.unwrap().resumed > 0);
-    assert!(!c.transfer.would_send(b.addr(), &source, options).await.unwrap());
+    assert!(
+        !c.transfer
+            .would_execute((&source).into(), vec![b.addr()], options)
+            .await
+            .remove(0)
+            .unwrap()
+    );
 }
 
 /// No space can be reserved for a stream of unknown length.
@@ -127,8 +141,7 @@ async fn stream_does_not_fill_the_disk() {
     let b =
         Node::with(2, RealVfs::shared(), TransferOptions { min_free_space: 1 << 60, ..quick() });
     b.open_inbox();
-    let error =
-        a.transfer.send_stream(b.addr(), &b"abc"[..], SendOptions::new("file")).await.unwrap_err();
+    let error = a.transfer.send_stream(b.addr(), &b"abc"[..], plan_for("file")).await.unwrap_err();
     assert!(matches!(error, TransferError::StorageFull(_)), "{error}");
     eventually("the cleaning", async || names(&b.inbox()).is_empty()).await;
 }
@@ -150,8 +163,7 @@ async fn broken_stream_leaves_no_file() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
     let broken = io::Cursor::new(content(5 * BLOCK)).chain(Broken);
-    let error =
-        a.transfer.send_stream(b.addr(), broken, SendOptions::new("file")).await.unwrap_err();
+    let error = a.transfer.send_stream(b.addr(), broken, plan_for("file")).await.unwrap_err();
     assert!(
         matches!(&error, TransferError::Stream(e) if e.kind() == io::ErrorKind::BrokenPipe),
         "{error}"
@@ -165,7 +177,7 @@ async fn rate_limit_is_kept() {
     b.open_inbox();
     let source = ChunkSource::Memory(content(2 * BLOCK).into());
     let rate_limit = NonZeroU64::new(4 * BLOCK as u64);
-    let options = SendOptions { rate_limit, ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_rate_limit(rate_limit));
     let begun = Instant::now();
     a.transfer.send(b.addr(), &source, options).await.unwrap();
     assert!((440..600).contains(&begun.elapsed().as_millis()), "{:?}", begun.elapsed());
@@ -176,7 +188,7 @@ async fn progress_stream_ends_with_transfer() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
     let (progress, mut stream) = ProgressStream::new();
-    let options = SendOptions { progress: Some(Arc::new(progress)), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.on_progress(Arc::new(progress)));
     let total = 5 * BLOCK as u64;
     let sending = async {
         let source = ChunkSource::Memory(content(5 * BLOCK).into());

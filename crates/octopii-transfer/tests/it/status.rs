@@ -5,8 +5,7 @@ use std::time::Duration;
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     AckLevel, ChunkSource, Destination, Digest, Existing, FailureCode, Offer, ReceivePolicy,
-    ReceivedChunk, Refusal, SendOptions, TransferError, TransferId, TransferOptions,
-    TransferStatus,
+    ReceivedChunk, Refusal, TransferError, TransferId, TransferOptions, TransferStatus,
 };
 use octopii_transport::{Acceptor, StreamKind};
 
@@ -17,6 +16,7 @@ use crate::raw::{
     ACCEPT, ACK, Raw, accept_body, ack_body, acknowledge, answer_status, data, done, message,
     opening, query, read_offer,
 };
+use crate::sending::{Adjust, Sending, plan_for};
 
 /// The sender loses its connection after the last byte. The status must report that the
 /// receiver has the whole chunk.
@@ -54,7 +54,7 @@ async fn status_of_lost_transfer_is_finished() {
         "the transfer of another sender"
     );
     let source = ChunkSource::Memory("other".into());
-    let options = SendOptions { id: Some(id), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_id(Some(id)));
     let error = a.transfer.send(b.addr(), &source, options).await.unwrap_err();
     assert!(
         matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::DuplicateId),
@@ -71,7 +71,7 @@ async fn finished_status_survives_restart() {
     let b = Node::with(2, RealVfs::shared(), options());
     b.open_inbox();
     let id = TransferId(77);
-    let send = SendOptions { id: Some(id), ..SendOptions::new("file") };
+    let send = plan_for("file").with(|it| it.set_id(Some(id)));
     let receipt =
         a.transfer.send(b.addr(), &ChunkSource::Memory("abc".into()), send).await.unwrap();
     b.endpoint.close(Duration::from_secs(5)).await;
@@ -108,7 +108,7 @@ async fn chunk_is_acknowledged_if_policy_panics() {
         Destination::File { dir: inbox.clone(), name: "f".into(), existing: Existing::KeepBoth };
     b.transfer.receive("file", Panics(destination));
     let id = TransferId(77);
-    let send = SendOptions { id: Some(id), retries: 2, ..SendOptions::new("file") };
+    let send = plan_for("file").with(|it| it.set_id(Some(id)).set_retries(2));
     let receipt =
         a.transfer.send(b.addr(), &ChunkSource::Memory("abc".into()), send).await.unwrap();
     assert_eq!(names(&inbox), ["f"]);
@@ -128,10 +128,8 @@ async fn refused_offers_are_not_recorded() {
         Some("f") => Ok(Destination::Memory { limit: 100 }),
         _ => Err(Refusal::rejected("no")),
     });
-    let named = |id, name: &str| SendOptions {
-        id: Some(id),
-        name: Some(name.into()),
-        ..SendOptions::new("file")
+    let named = |id, name: &str| {
+        plan_for("file").with(|it| it.set_id(Some(id)).set_name(Some(name.into())))
     };
     let source = ChunkSource::Memory("abc".into());
     for sender in [&a, &c] {
@@ -168,7 +166,7 @@ async fn failed_status_is_recorded() {
     })
     .await;
     assert_eq!(refusal.code, FailureCode::Cancelled);
-    let options = SendOptions { id: Some(id), ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_id(Some(id)));
     a.transfer.send(b.addr(), &ChunkSource::Memory("again".into()), options).await.unwrap();
 }
 
@@ -207,7 +205,7 @@ async fn lost_acknowledgement_is_queried() {
             assert_eq!(answer_status(&mut acceptor, &answer).await, id);
         });
         let source = ChunkSource::Memory("abc".into());
-        check(a.transfer.send(receiver.local_addr(), &source, SendOptions::new("file")).await);
+        check(a.transfer.send(receiver.local_addr(), &source, plan_for("file")).await);
         taking.await.unwrap();
     }
 }
@@ -236,7 +234,7 @@ async fn retry_waits_for_end_of_previous_attempt() {
         }
         acknowledge(&mut acceptor, &ack_body(3, Digest::of(b"abc"))).await;
     };
-    let options = SendOptions { id: Some(id), retries: 5, ..SendOptions::new("file") };
+    let options = plan_for("file").with(|it| it.set_id(Some(id)).set_retries(5));
     let source = ChunkSource::Memory("abc".into());
     let (sent, ()) =
         tokio::join!(a.transfer.send(receiver.local_addr(), &source, options), receiving);
@@ -262,11 +260,8 @@ async fn early_acknowledgement_is_rejected() {
         drop(raw);
     });
     let source = ChunkSource::Memory(content.into());
-    let error = a
-        .transfer
-        .send(receiver.local_addr(), &source, SendOptions::new("file"))
-        .await
-        .unwrap_err();
+    let error =
+        a.transfer.send(receiver.local_addr(), &source, plan_for("file")).await.unwrap_err();
     assert!(matches!(error, TransferError::Protocol(_)), "{error}");
 }
 

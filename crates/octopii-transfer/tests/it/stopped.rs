@@ -5,14 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use octopii_testkit::{eventually, simulated};
-use octopii_transfer::{
-    ChunkSource, Existing, InboxPolicy, SendOptions, TransferOptions, TreeInbox, TreeOptions,
-};
+use octopii_transfer::{ChunkSource, Existing, InboxPolicy, TransferOptions, TreeInbox};
 use octopii_vfs::{RealVfs, Vfs};
 
 use crate::nodes::{BLOCK, Node, content, names, quick, read};
 use crate::recording::{Op, RecordingVfs};
 use crate::resume::Scene;
+use crate::sending::{Adjust, Sending, plan_for, tree_plan};
 use crate::tree::put;
 
 /// The limits admit no partial file.
@@ -30,13 +29,7 @@ fn command(scene: &Scene, vfs: Arc<dyn Vfs>) -> Node {
 
 async fn send(scene: &Scene, path: &Path, to: &Node) -> u64 {
     let source = ChunkSource::File(path.to_owned());
-    scene
-        .sender(1)
-        .transfer
-        .send(to.addr(), &source, SendOptions::new("file"))
-        .await
-        .unwrap()
-        .resumed
+    scene.sender(1).transfer.send(to.addr(), &source, plan_for("file")).await.unwrap().resumed
 }
 
 #[simulated]
@@ -78,7 +71,7 @@ async fn full_disk_sweeps_other_files_but_not_the_offered_one() {
     {
         let (sender, receiver) = (scene.sender(1), command(&scene, disk.shared()));
         let source = ChunkSource::File(path);
-        sender.transfer.send(receiver.addr(), &source, SendOptions::new("file")).await.unwrap_err();
+        sender.transfer.send(receiver.addr(), &source, plan_for("file")).await.unwrap_err();
         assert_eq!(names(&scene.b.inbox()).len(), left);
     }
 }
@@ -106,14 +99,9 @@ async fn complete_file_replaces_nothing_after_an_abort() {
     b.transfer.receive("file", InboxPolicy::new(b.inbox()).existing(Existing::Replace));
     put(&b.inbox(), "f", b"old");
     let source = ChunkSource::File(a.source("f", b"new"));
-    abort_during(
-        &disk,
-        Op::SyncData,
-        &b,
-        a.transfer.send(b.addr(), &source, SendOptions::new("file")),
-    )
-    .await
-    .unwrap_err();
+    abort_during(&disk, Op::SyncData, &b, a.transfer.send(b.addr(), &source, plan_for("file")))
+        .await
+        .unwrap_err();
     assert_eq!(
         (names(&b.inbox()), read(&b.inbox().join("f"))),
         (vec!["f".to_owned()], b"old".to_vec())
@@ -167,7 +155,7 @@ async fn removal_ends_with_the_entry_that_it_has_begun() {
     b.open_trees(|inbox| inbox.existing(Existing::Replace).delete(true));
     (0..20).for_each(|n| std::fs::create_dir_all(b.inbox().join(format!("tree/{n}"))).unwrap());
     std::fs::create_dir(a.tree().join("0")).unwrap();
-    let options = TreeOptions { delete: true, ..TreeOptions::new("tree") };
+    let options = tree_plan("tree").with(|it| it.set_delete(true));
     abort_during(&disk, Op::TreeRemove, &b, a.transfer.send_tree(b.addr(), a.tree(), options))
         .await
         .unwrap_err();

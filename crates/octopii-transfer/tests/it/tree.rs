@@ -42,10 +42,11 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 
-use octopii_transfer::{ReceivedTree, TransferError, TreeInbox, TreeOptions, TreeReport};
+use octopii_transfer::{ReceivedTree, TransferError, TreeInbox, TreeReport};
 use octopii_vfs::{LockGuard, RealVfs, Vfs, staging_name};
 
 use crate::nodes::Node;
+use crate::sending::{Sending, tree_plan};
 
 /// Content of a directory by path: type, permission bits, modification time, and content or target.
 pub(crate) type TreeContent = BTreeMap<PathBuf, (char, u32, (i64, i64), Vec<u8>)>;
@@ -141,7 +142,7 @@ impl Node {
     }
 
     pub(crate) async fn send_tree(&self, to: &Node) -> Result<TreeReport, TransferError> {
-        self.transfer.send_tree(to.addr(), self.tree(), TreeOptions::new("tree")).await
+        self.transfer.send_tree(to.addr(), self.tree(), tree_plan("tree")).await
     }
 }
 

@@ -2,11 +2,12 @@
 
 use futures_util::future::join_all;
 use octopii_testkit::simulated;
-use octopii_transfer::{ChunkSource, INBOX, SendOptions, TransferOptions, TransferPlan, TreeInbox};
+use octopii_transfer::{ChunkSource, INBOX, TransferOptions, TransferPlan, TreeInbox};
 use octopii_vfs::RealVfs;
 use tokio::task::JoinSet;
 
 use crate::nodes::{Node, names, quick};
+use crate::sending::{Sending, plan_for};
 
 async fn send_at_once(senders: &[&Node], to: &Node, each: usize) {
     let mut sending = JoinSet::new();
@@ -14,8 +15,7 @@ async fn send_at_once(senders: &[&Node], to: &Node, each: usize) {
         for n in 0..each {
             let (transfer, addr) = (sender.transfer.clone(), to.addr());
             let source = ChunkSource::Memory(format!("chunk {n}").into());
-            sending
-                .spawn(async move { transfer.send(addr, &source, SendOptions::new("file")).await });
+            sending.spawn(async move { transfer.send(addr, &source, plan_for("file")).await });
         }
     }
     let outcomes = sending.join_all().await;

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, Digest, Offer, Pipe, Receipt, ReceivedChunk, SendOptions, TransferError,
-    TransferId, TransferResult, TransferStatus,
+    ChunkSource, Digest, Offer, Pipe, Receipt, ReceivedChunk, TransferError, TransferId,
+    TransferPlan, TransferResult, TransferStatus,
 };
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, ConnectError};
@@ -20,7 +20,6 @@ use crate::fetch::list::SharedFiles;
 use crate::fetch::message::Requested;
 use crate::fetch::request::Fetch;
 use crate::node::NodeParts;
-use crate::node::inbox::INBOX;
 use crate::transfer::source::Source;
 use crate::{OctopiiNode, Peer};
 
@@ -84,8 +83,9 @@ impl OctopiiNode {
         peers: Vec<SocketAddr>,
         timeout: Duration,
     ) -> Vec<TransferResult> {
-        let options = SendOptions { timeout: Some(timeout), ..SendOptions::new(INBOX) };
-        let results = self.parts.transfer.send_to_all(&chunk, distinct(&peers), options).await;
+        let mut plan = TransferPlan::push();
+        plan.set_timeout(Some(timeout));
+        let results = self.parts.transfer.distribute_chunk(chunk, distinct(&peers), plan).await;
         peers
             .iter()
             .filter_map(|peer| results.iter().find(|result| result.peer == *peer))

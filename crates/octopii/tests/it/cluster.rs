@@ -78,9 +78,9 @@ async fn members_start_in_any_order_and_serve_clients() {
     let known = vec![dead.local_addr().unwrap(), cluster.members[&2]];
     let identity = cluster.authority.issue_as(1_000, PeerRole::Client).unwrap();
     let client = fixture::client(&identity, known, Duration::from_secs(8));
-    assert_eq!(client.put(b"by client", b"1").await.unwrap(), None);
-    assert_eq!(client.get(b"by client").await.unwrap().as_deref(), Some(&b"1"[..]));
-    assert_eq!(client.delete(b"by client").await.unwrap().as_deref(), Some(&b"1"[..]));
+    client.kv().put(b"by client", b"1").await.unwrap();
+    assert_eq!(client.kv().get(b"by client").await.unwrap().as_deref(), Some(&b"1"[..]));
+    assert_eq!(client.kv().delete(b"by client").await.unwrap().as_deref(), Some(&b"1"[..]));
     // Clients must not change the membership. Operators may.
     let change = MembershipChange::Promote { id: 99 };
     let refused = client.change_membership(&change).await.unwrap_err();
@@ -169,9 +169,9 @@ async fn unanswered_query_goes_to_the_next_node() {
     let identity = cluster.authority.issue(100).unwrap();
     let nodes = vec![silent.local_addr(), answering.local_addr()];
     let client = fixture::client(&identity, nodes, Duration::from_secs(30));
-    assert_eq!(client.get(b"key").await.unwrap(), None);
+    assert_eq!(client.kv().get(b"key").await.unwrap(), None);
     // From now on, the client first asks the node that has answered.
-    assert_eq!(client.put(b"key", b"value").await.unwrap(), None);
+    client.kv().put(b"key", b"value").await.unwrap();
 }
 
 /// A removed node that still runs must not delay each client by the timeout of a request without a
@@ -198,8 +198,8 @@ async fn removed_node_refuses_clients_immediately() {
     let refused = client.query_at(known[0], query).await.unwrap_err();
     assert_eq!(refused.code, Code::Unavailable, "{refused}");
     assert!(refused.message.contains("removed from the cluster"), "{refused}");
-    assert_eq!(client.put(b"key", b"new").await.unwrap().as_deref(), Some(&b"value"[..]));
-    assert_eq!(client.get(b"key").await.unwrap().as_deref(), Some(&b"new"[..]));
+    client.kv().put(b"key", b"new").await.unwrap();
+    assert_eq!(client.kv().get(b"key").await.unwrap().as_deref(), Some(&b"new"[..]));
     assert_eq!(client.status_of(known[0]).await.unwrap().role, "removed");
 }
 

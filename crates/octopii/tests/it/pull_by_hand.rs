@@ -14,7 +14,7 @@ use octopii::identity::{PeerRole, local_authority};
 use octopii::transfer::{Fetch, TransferId};
 use octopii::vfs::RealVfs;
 use octopii_rpc::{Code, Context, Router, Server, ServerOptions, Status, StreamKind};
-use octopii_transfer::{Links, Transfer, TransferOptions, TreeOptions, TreeRequest};
+use octopii_transfer::{Transfer, TransferError, TransferOptions, TransferPlan};
 use octopii_transport::{Endpoint, EndpointOptions, Executor};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -65,7 +65,7 @@ struct Selected(Vec<(ByteBuf, u8)>);
 struct Changes(Vec<(ByteBuf, u8)>);
 
 /// Sets the options of one transfer.
-type Step = fn(&mut TreeOptions);
+type Step = fn(&mut TransferPlan) -> &mut TransferPlan;
 
 /// Answers each request with the transfers in `script`.
 #[derive(Clone)]
@@ -79,16 +79,12 @@ impl Holder {
     async fn send(self, to: SocketAddr, request: FetchRequest) -> Result<(), Status> {
         let script = self.script.lock().unwrap().clone();
         for set in script {
-            let mut options =
-                TreeOptions { links: Links::KeepInside, ..TreeOptions::new("octopii.fetch") };
-            options.send.id = Some(TransferId(u128::from_le_bytes(request.transfer)));
-            set(&mut options);
-            // A script asks for an archive with this data.
-            let archive = options.send.meta == "archive";
-            let mut request = TreeRequest::from(options);
-            request.archive = archive;
-            let sent =
-                self.transfer.send_tree_with(&self.source, vec![(to, request)]).await.remove(0);
+            let mut plan = TransferPlan::push();
+            plan.set_purpose("octopii.fetch".to_owned())
+                .set_id(Some(TransferId(u128::from_le_bytes(request.transfer))));
+            set(&mut plan);
+            let sent = self.transfer.execute((&self.source).into(), vec![to], plan).await.remove(0);
+            let sent = sent.or_else(TransferError::into_receipt);
             sent.map_err(|e| Status::new(Code::Aborted, e.to_string()))?;
         }
         Ok(())
@@ -144,8 +140,8 @@ async fn with_holder(is_old: bool, test: impl AsyncFnOnce(Pair<'_>)) {
     Box::pin(test(Pair { home, node, holder, addr: endpoint.local_addr() })).await;
 }
 
-const PLAIN: Step = |_| {};
-const DELETE: Step = |options| options.delete = true;
+const PLAIN: Step = |plan| plan;
+const DELETE: Step = |plan| plan.set_delete(true);
 
 #[tokio::test]
 async fn older_node_serves_plain_fetches_and_names_the_missing_option() {
@@ -183,10 +179,10 @@ async fn peer_removes_only_what_the_caller_allows() {
 async fn peer_writes_only_what_the_caller_allows() {
     with_holder(false, async |pair| {
         // A dry run of the peer is no success.
-        pair.fetch(&[|options| options.dry_run = true]).await.unwrap_err();
+        pair.fetch(&[|plan| plan.set_dry_run(true)]).await.unwrap_err();
         symlink("a", pair.home.join("site/link")).unwrap();
-        let renamed: Step = |options| options.send.name = Some("other".into());
-        let second: Step = |options| options.source = Some("another source".into());
+        let renamed: Step = |plan| plan.set_name(Some("other".into()));
+        let second: Step = |plan| plan.set_source_id(Some("another source".into()));
         pair.fetch(&[renamed, second]).links(false).await.unwrap();
         assert_eq!(pair.copies(), "site/a");
         put(pair.home, "copies/site/a", b"mine");
@@ -199,7 +195,7 @@ async fn peer_writes_only_what_the_caller_allows() {
 #[tokio::test]
 async fn peer_sends_an_archive_only_on_request() {
     with_holder(false, async |pair| {
-        let archive: Step = |options| options.send.meta = "archive".into();
+        let archive: Step = |plan| plan.set_archive(true);
         let (source, copy) = (pair.home.join("site"), pair.home.join("copies/site"));
         std::fs::hard_link(source.join("a"), source.join("b")).unwrap();
         symlink("/outside", source.join("link")).unwrap();

@@ -36,7 +36,7 @@ pub(super) async fn show(
         stream::iter(0..KEYS).map(&write).buffer_unordered(WRITERS).try_collect().await?;
     let duration = started.elapsed();
     if sabotage == Some(Sabotage::AcknowledgedKey) {
-        demo.cluster.client.delete(b"key-00007").await?;
+        demo.cluster.client.kv().delete(b"key-00007").await?;
     }
     for (id, addr) in &demo.cluster.members {
         check(demo, &acknowledged, &format!("node {id}"), *addr).await?;

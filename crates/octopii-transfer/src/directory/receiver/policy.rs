@@ -115,10 +115,6 @@ pub struct TreeTerms {
     pub stored_files: Option<Arc<StoredFiles>>,
 }
 
-// The released type has both traits.
-impl std::panic::UnwindSafe for TreeTerms {}
-impl std::panic::RefUnwindSafe for TreeTerms {}
-
 /// A received directory. All files and removals in its report are durable.
 #[derive(Debug, Clone)]
 pub struct ReceivedTree {

@@ -21,6 +21,7 @@ use tokio::sync::Notify;
 use super::snapshot::{acl, assert_same, make_special, set_attribute, set_time, snapshot};
 use super::{chmod, put};
 use crate::nodes::{BLOCK, Node, content, names};
+use crate::sending::Adjust;
 
 /// Few names, so that entries often replace others.
 const NAMES: [&[u8]; 6] = [b"a", b"b", b"c", b"precious", b"x y", b"\xff\n"];
@@ -150,13 +151,13 @@ async fn run(seed: u64) {
             let (remaining, stop) =
                 (AtomicU32::new(editor.rng.random_range(0..8)), Arc::new(Notify::new()));
             let stopping = Arc::clone(&stop);
-            let sending = a.send_archive(&b, |request| {
-                request.options.send.retries = 100;
-                request.options.send.progress = Some(Arc::new(move |_| {
+            let sending = a.send_archive(&b, |mut plan| {
+                plan.set_retries(100).on_progress(Arc::new(move |_| {
                     if remaining.fetch_sub(1, Ordering::Relaxed) <= 3 {
                         stopping.notify_one();
                     }
                 }));
+                plan
             });
             tokio::select! {
                 sent = sending => drop(sent.expect(&context)),
@@ -166,10 +167,10 @@ async fn run(seed: u64) {
         }
         // Retries wait for the end of an interrupted transfer.
         let report =
-            a.send_archive(&b, |request| request.options.send.retries = 100).await.expect(&context);
+            a.send_archive(&b, |plan| plan.with(|it| it.set_retries(100))).await.expect(&context);
         assert_eq!(report.failures, [], "{context}");
         assert_same(&snapshot(&a.tree()), &snapshot(&copy), &context);
-        let again = a.send_archive(&b, |_| ()).await.expect(&context);
+        let again = a.send_archive(&b, |plan| plan).await.expect(&context);
         assert_eq!((again.stored, again.removed, again.failed), (0, 0, 0), "{context}");
         assert_same(&before, &snapshot(&outside), &context);
         assert_eq!(names(b.dir.path()), ["inbox", "outside"], "{context}");

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use octopii_testkit::simulated;
 use octopii_transfer::{
-    Existing, FailureReason, InboxPolicy, Links, ReceivedTree, Refusal, SendOptions,
-    TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeReport,
+    Existing, FailureReason, InboxPolicy, ReceivedTree, Refusal, TreeDestination, TreeInbox,
+    TreeOffer, TreePolicy, TreeReport,
 };
 use octopii_vfs::SpecialFile;
 
@@ -19,6 +19,7 @@ use super::{chmod, counts, put};
 use crate::nodes::{Node, names, quick};
 use crate::raw::message;
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, plan_for};
 
 const ACL: &str = "system.posix_acl_access";
 
@@ -48,7 +49,7 @@ async fn dangerous_metadata_needs_privilege() {
     let has_attributes = set_attribute(&tree.join("program"), "user.c", Some(b"3"));
     chmod(&tree.join("program"), 0o7755);
 
-    let report = a.send_archive(&b, |_| ()).await.unwrap();
+    let report = a.send_archive(&b, |plan| plan).await.unwrap();
     let refused = [
         ("absolute".to_owned(), FailureReason::Link),
         ("null".to_owned(), FailureReason::UnsupportedType),
@@ -69,7 +70,7 @@ async fn dangerous_metadata_needs_privilege() {
     assert_eq!(names(&copy), ["foreign", "pipe", "program"]);
 
     b.open_trees(|inbox| inbox.delete(true).privileged(true));
-    let report = a.send_archive(&b, |_| ()).await.unwrap();
+    let report = a.send_archive(&b, |plan| plan).await.unwrap();
     assert_eq!((report.sent_bytes, &report.failures), (0, &vec![]), "only metadata has changed");
     assert_same(&snapshot(&tree), &snapshot(&copy), "privileged");
 }
@@ -79,7 +80,7 @@ async fn acl_does_not_exceed_the_mode_mask() {
     let (a, b) = nodes(|inbox| inbox.mode_mask(0o700));
     put(&a.tree(), "f", b"");
     set_attribute(&a.tree().join("f"), ACL, Some(&acl(5)));
-    a.send_archive(&b, |_| ()).await.unwrap();
+    a.send_archive(&b, |plan| plan).await.unwrap();
     let seen = &snapshot(&b.inbox().join("tree"))[Path::new("f")];
     assert!(
         seen.mode & 0o077 == 0 && seen.attributes.iter().all(|(name, _)| name != ACL),
@@ -94,15 +95,18 @@ async fn new_mode_does_not_reach_outer_hard_links() {
         let (a, b) = nodes(|inbox| inbox);
         put(&a.tree(), "f", b"x");
         chmod(&a.tree().join("f"), 0o600);
-        a.send_archive(&b, |request| request.archive = archive).await.unwrap();
+        a.send_archive(&b, |plan| plan.with(|it| it.set_archive(archive))).await.unwrap();
         let (copy, backup) = (b.inbox().join("tree/f"), b.dir.path().join("backup"));
         fs::hard_link(&copy, &backup).unwrap();
         assert_eq!(
-            a.send_archive(&b, |request| request.archive = archive).await.unwrap().unchanged,
+            a.send_archive(&b, |plan| plan.with(|it| it.set_archive(archive)))
+                .await
+                .unwrap()
+                .unchanged,
             1
         );
         chmod(&a.tree().join("f"), 0o700);
-        a.send_archive(&b, |request| request.archive = archive).await.unwrap();
+        a.send_archive(&b, |plan| plan.with(|it| it.set_archive(archive))).await.unwrap();
         assert_eq!(
             [copy, backup].map(|path| fs::metadata(path).unwrap().mode() & 0o777),
             [0o700, 0o600]
@@ -116,15 +120,15 @@ async fn hard_links_are_joined_and_split() {
     let (tree, copy) = (a.tree(), b.inbox().join("tree"));
     put(&tree, "d/f", b"12345");
     fs::hard_link(tree.join("d/f"), tree.join("g")).unwrap();
-    assert_eq!(a.send_archive(&b, |_| ()).await.unwrap().sent_bytes, 5);
+    assert_eq!(a.send_archive(&b, |plan| plan).await.unwrap().sent_bytes, 5);
     assert_same(&snapshot(&tree), &snapshot(&copy), "joined");
     // Only the number of links shows this change.
     set_time(&tree.join("g"), 1000);
-    a.send_archive(&b, |_| ()).await.unwrap();
+    a.send_archive(&b, |plan| plan).await.unwrap();
     fs::remove_file(tree.join("g")).unwrap();
     fs::copy(tree.join("d/f"), tree.join("g")).unwrap();
     set_time(&tree.join("g"), 1000);
-    a.send_archive(&b, |_| ()).await.unwrap();
+    a.send_archive(&b, |plan| plan).await.unwrap();
     assert_same(&snapshot(&tree), &snapshot(&copy), "split");
 }
 
@@ -136,12 +140,12 @@ async fn content_arrives_without_support_for_its_metadata() {
     b.open_trees(|inbox| inbox.delete(true));
     put(&a.tree(), "f", b"old");
     fs::hard_link(a.tree().join("f"), a.tree().join("g")).unwrap();
-    assert_eq!(counts(&a.send_archive(&b, |_| ()).await.unwrap()), (2, 0, 1, 0));
+    assert_eq!(counts(&a.send_archive(&b, |plan| plan).await.unwrap()), (2, 0, 1, 0));
     assert_eq!(super::read_tree(&b.inbox().join("tree")), super::read_tree(&a.tree()));
     // A link to the old version must not count as stored.
     put(&a.tree(), "f", b"newer");
     vfs.fail(Op::TreeWrite, 0, 1, std::io::ErrorKind::StorageFull);
-    let report = a.send_archive(&b, |_| ()).await.unwrap();
+    let report = a.send_archive(&b, |plan| plan).await.unwrap();
     assert_eq!(
         errors(&report),
         [("f".to_owned(), FailureReason::StorageFull), ("g".to_owned(), FailureReason::Link)]
@@ -156,7 +160,7 @@ async fn many_attributes_arrive() {
         put(&a.tree(), &n.to_string(), b"");
         set_attribute(&a.tree().join(n.to_string()), "user.a", Some(&[7; 3500]));
     }
-    assert_eq!(counts(&a.send_archive(&b, |_| ()).await.unwrap()), (2500, 0, 1, 0));
+    assert_eq!(counts(&a.send_archive(&b, |plan| plan).await.unwrap()), (2500, 0, 1, 0));
     assert_same(&snapshot(&a.tree()), &snapshot(&b.inbox().join("tree")), "");
 }
 
@@ -176,9 +180,8 @@ async fn links_arrive_in_any_spelling() {
     // It looks like `d`, but leads to the directory above the tree.
     symlink("d/up/..", a.tree().join("out")).unwrap();
     for archive in [false, true] {
-        let sent = a.send_archive(&b, |request| {
-            (request.archive, request.options.links) = (archive, Links::KeepInside);
-        });
+        let sent = a
+            .send_archive(&b, |request| request.with(|it| it.set_archive(archive).set_links(true)));
         assert_eq!(errors(&sent.await.unwrap()), [("out".to_owned(), FailureReason::Link)]);
         for (name, _, stored) in links {
             assert_eq!(
@@ -203,9 +206,8 @@ async fn single_file_keeps_its_metadata() {
             "file",
             InboxPolicy::new(b.inbox()).existing(Existing::Replace).privileged(privileged),
         );
-        let mut sent =
-            a.transfer.send_archived(&path, vec![b.addr()], SendOptions::new("file")).await;
-        sent.remove(0).into_result().unwrap().sent_bytes
+        let plan = plan_for("file").with(|it| it.set_archive(true));
+        a.transfer.send(b.addr(), &path, plan).await.unwrap().sent_bytes
     };
     let seen = |dir: &Path| snapshot(dir).remove(Path::new("f")).unwrap();
     assert_eq!(send(false).await, 7);
@@ -298,7 +300,7 @@ async fn older_receiver_refuses_an_archive() {
         hand.write(&message(3, &[7, 0, 0, 0])).await;
         hand
     };
-    let (sent, _hand) = tokio::join!(a.send_archive(&old, |_| ()), refusing);
+    let (sent, _hand) = tokio::join!(a.send_archive(&old, |plan| plan), refusing);
     let error = sent.unwrap_err().to_string();
     assert!(error.contains("cannot preserve owners and other attributes"), "{error}");
 }
@@ -375,13 +377,13 @@ async fn copies_in_place_of_hard_links_stay() {
     b.open_trees(|inbox| inbox.delete(true));
     put(&a.tree(), "f", b"old");
     fs::hard_link(a.tree().join("f"), a.tree().join("g")).unwrap();
-    assert_eq!(a.send_archive(&b, |_| ()).await.unwrap().stored, 2);
+    assert_eq!(a.send_archive(&b, |plan| plan).await.unwrap().stored, 2);
     assert_eq!(fs::metadata(b.inbox().join("tree/g")).unwrap().nlink(), 1);
     let ids =
         || ["f", "g"].map(|name| fs::metadata(b.inbox().join("tree").join(name)).unwrap().ino());
     let before = ids();
-    assert_eq!((a.send_archive(&b, |_| ()).await.unwrap().stored, ids()), (0, before));
+    assert_eq!((a.send_archive(&b, |plan| plan).await.unwrap().stored, ids()), (0, before));
     put(&a.tree(), "f", b"newer");
-    a.send_archive(&b, |_| ()).await.unwrap();
+    a.send_archive(&b, |plan| plan).await.unwrap();
     assert_eq!(fs::read(b.inbox().join("tree/g")).unwrap(), b"newer");
 }

@@ -4,17 +4,18 @@ use std::fs;
 use std::path::Path;
 
 use octopii_testkit::simulated;
-use octopii_transfer::{FailureCode, TransferError, TreeOptions, TreeReport};
+use octopii_transfer::{FailureCode, TransferError, TreeReport};
 use octopii_vfs::ChangedDirs;
 
 use super::{counts, put, read_tree};
 use crate::nodes::{Node, names};
+use crate::sending::{Adjust, Sending, tree_plan};
 
 /// Sends these directories, and removes files that they no longer have.
 async fn send(a: &Node, b: &Node, dirs: &[&str]) -> Result<TreeReport, TransferError> {
     let mut changed = ChangedDirs::default();
     dirs.iter().for_each(|dir| changed.add(Path::new(dir)));
-    let options = TreeOptions { delete: true, changed, ..TreeOptions::new("tree") };
+    let options = tree_plan("tree").with(|it| it.set_delete(true).set_changed(Some(changed)));
     a.transfer.send_tree(b.addr(), a.tree(), options).await
 }
 
@@ -58,7 +59,7 @@ async fn missing_directory_ends_the_transfer() {
     let is_refused = matches!(&error, TransferError::PeerFailed { refusal, .. } if refusal.code == FailureCode::Rejected);
     assert!(is_refused && tree.join("d/e/1").exists(), "{error}");
     a.transfer
-        .send_tree(b.addr(), a.tree(), TreeOptions { delete: true, ..TreeOptions::new("tree") })
+        .send_tree(b.addr(), a.tree(), tree_plan("tree").with(|it| it.set_delete(true)))
         .await
         .unwrap();
     assert_eq!(read_tree(&tree), read_tree(&a.tree()));

@@ -3,13 +3,14 @@
 use std::os::unix::fs::symlink;
 
 use octopii_testkit::simulated;
-use octopii_transfer::{TransferError, TreeOptions, TreeReport};
+use octopii_transfer::{TransferError, TreeReport};
 use octopii_transport::StreamKind;
 
 use super::put;
 use super::raw_tree::{READY, RawTree, results, verdicts};
 use crate::nodes::{Node, endpoint};
 use crate::raw::message;
+use crate::sending::{Adjust, Sending, tree_plan};
 
 /// Sends to a receiver that answers the manifest with `answer`, then sends `more` and a done
 /// message with `counts`.
@@ -36,7 +37,7 @@ async fn sent(
         hand.write(&message(9, &[&counts[..], &told[8..40]].concat())).await;
         hand
     };
-    let options = TreeOptions { delete, ..TreeOptions::new("tree") };
+    let options = tree_plan("tree").with(|it| it.set_delete(delete));
     let sending = a.transfer.send_tree(b.local_addr(), a.tree(), options);
     let (sent, _hand) = tokio::join!(sending, answering);
     sent

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_testkit::simulated;
 use octopii_transfer::{
-    Digest, EntryOutcome, SendOptions, TransferError, TransferOptions, TreeOptions, TreeReport,
+    Digest, EntryOutcome, TransferError, TransferOptions, TransferPlan, TreeReport,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
@@ -16,6 +16,7 @@ use super::{counts, put, read_tree};
 use crate::compressed::{frame, text};
 use crate::nodes::{Node, content as noise, endpoint, names, quick, quick_or_soak};
 use crate::raw::message;
+use crate::sending::{Adjust, Sending, plan_for, tree_plan};
 
 const MIB: usize = 1 << 20;
 /// Flag of the open message: the sender can compress packs.
@@ -23,11 +24,11 @@ const OFFERED: u8 = 8;
 const PACK: u8 = 6;
 const COMPRESSED: u8 = 13;
 
-fn compressing() -> SendOptions {
-    SendOptions { compress: Some(3), ..SendOptions::new("tree") }
+fn compressing() -> TransferPlan {
+    plan_for("tree").with(|it| it.set_compress(Some(3)))
 }
 
-async fn send(a: &Node, b: &Node, options: impl Into<TreeOptions>) -> TreeReport {
+async fn send(a: &Node, b: &Node, options: TransferPlan) -> TreeReport {
     let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
     assert!(report.is_complete(), "{report:?}");
     assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&a.tree()));
@@ -50,7 +51,7 @@ async fn what_shrinks_travels_smaller() {
     b.open_trees(|inbox| inbox);
     let bytes = create_files(&a);
     for level in [1, 3, quick_or_soak(6, 19)] {
-        let report = send(&a, &b, SendOptions { compress: Some(level), ..compressing() }).await;
+        let report = send(&a, &b, compressing().with(|it| it.set_compress(Some(level)))).await;
         assert_eq!((report.stored, report.stored_bytes), (201, bytes));
         assert!(
             report.sent_bytes > bytes / 20 && report.sent_bytes < bytes / 2,
@@ -61,7 +62,7 @@ async fn what_shrinks_travels_smaller() {
     }
     // Compare with the bytes that the transport has sent.
     let before = a.endpoint.connect(b.addr()).await.unwrap().stats().bytes_sent;
-    let plain = send(&a, &b, SendOptions::new("tree")).await;
+    let plain = send(&a, &b, plan_for("tree")).await;
     assert_eq!(plain.sent_bytes, bytes);
     let between = a.endpoint.connect(b.addr()).await.unwrap().stats().bytes_sent;
     std::fs::remove_dir_all(b.inbox().join("tree")).unwrap();
@@ -81,7 +82,7 @@ async fn what_does_not_shrink_travels_as_it_is() {
     let report = send(&a, &b, compressing()).await;
     assert_eq!(report.sent_bytes, report.stored_bytes);
     for level in [-1, 0, 20, i32::MAX] {
-        let options = SendOptions { compress: Some(level), ..compressing() };
+        let options = compressing().with(|it| it.set_compress(Some(level)));
         let error = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap_err();
         assert!(matches!(error, TransferError::InvalidOptions(_)), "{error}");
     }
@@ -158,7 +159,7 @@ async fn packs_are_frames_of_packs() {
         hand.write(&message(READY, b"\x01\x04tree")).await;
         hand
     };
-    let sending = a.transfer.send_tree(receiver.local_addr(), a.tree(), TreeOptions::new("tree"));
+    let sending = a.transfer.send_tree(receiver.local_addr(), a.tree(), tree_plan("tree"));
     let (result, _hand) = tokio::join!(sending, receiving);
     let error = result.unwrap_err();
     assert!(matches!(error, TransferError::Protocol(_)), "{error}");
@@ -252,16 +253,17 @@ async fn compressed_transfer_resumes() {
     let bytes = create_files(&a);
     let (endpoint, to, done) = (a.endpoint.clone(), b.addr(), AtomicBool::new(false));
     let rate_limit = NonZeroU64::new(256 << 10);
-    let options = TreeOptions {
-        on_entry: Some(Arc::new(move |_, outcome| {
-            if matches!(outcome, EntryOutcome::Stored { .. }) && !done.swap(true, Ordering::Relaxed)
-            {
-                let endpoint = endpoint.clone();
-                tokio::spawn(async move { endpoint.connect(to).await.unwrap().close("cut") });
-            }
-        })),
-        ..SendOptions { retries: 5, rate_limit, ..compressing() }.into()
-    };
+    let options =
+        compressing().with(|it| it.set_retries(5).set_rate_limit(rate_limit)).with(|it| {
+            it.on_entry(Arc::new(move |_, _, outcome| {
+                if matches!(outcome, EntryOutcome::Stored { .. })
+                    && !done.swap(true, Ordering::Relaxed)
+                {
+                    let endpoint = endpoint.clone();
+                    tokio::spawn(async move { endpoint.connect(to).await.unwrap().close("cut") });
+                }
+            }))
+        });
     let report = send(&a, &b, options).await;
     assert!(report.retries >= 1 && report.stored_before >= 1, "{report:?}");
     assert_eq!((report.stored + report.unchanged, report.directories), (201, 8), "{report:?}");

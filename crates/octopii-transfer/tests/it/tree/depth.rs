@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use octopii_testkit::simulated;
-use octopii_transfer::{FailureReason, TreeOptions};
+use octopii_transfer::FailureReason;
 use octopii_transport::StreamKind;
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
@@ -11,6 +11,7 @@ use super::put;
 use super::raw_tree::{READY, RawTree};
 use crate::nodes::{Node, content, endpoint, names};
 use crate::raw::message;
+use crate::sending::{Adjust, Sending, tree_plan};
 
 /// The deepest path is too long for a system call as soon as it has the path of the source or the
 /// inbox before it.
@@ -32,7 +33,7 @@ async fn deepest_directory_is_sent_and_removed() {
             .write_all_at(content, 0)
             .unwrap();
     }
-    let options = || TreeOptions { delete: true, ..TreeOptions::new("tree") };
+    let options = || tree_plan("tree").with(|it| it.set_delete(true));
     let report = a.transfer.send_tree(b.addr(), a.tree(), options()).await.unwrap();
     assert_eq!((super::counts(&report), report.failures), ((2, 0, 257, 0), vec![]));
     for (name, content) in &files {
@@ -66,7 +67,7 @@ async fn earlier_receiver_gets_no_origin_and_128_levels() {
     };
     let page = tokio::select! {
         page = answering => page,
-        sent = a.transfer.send_tree(b.local_addr(), a.tree(), TreeOptions::new("tree")) => panic!("{sent:?}"),
+        sent = a.transfer.send_tree(b.local_addr(), a.tree(), tree_plan("tree")) => panic!("{sent:?}"),
     };
     let omitted = [5, 1, b'd', FailureReason::Limit.to_u16() as u8, 0];
     assert!(page[2..].starts_with(&[&[2, 1, b'd'].repeat(128)[..], &omitted].concat()));

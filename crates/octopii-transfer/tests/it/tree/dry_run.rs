@@ -6,28 +6,25 @@ use std::os::unix::fs::symlink;
 use std::sync::{Arc, Mutex};
 
 use octopii_testkit::simulated;
-use octopii_transfer::{
-    EntryOutcome, FailureCode, Links, TransferError, TreeOptions, TreeReport, display_path,
-};
+use octopii_transfer::{EntryOutcome, FailureCode, TransferError, TreeReport, display_path};
 
 use super::{chmod, counts, put, read_tree};
 use crate::nodes::{Node, content, quick};
 use crate::recording::RecordingVfs;
+use crate::sending::{Adjust, Sending, tree_plan};
 
 type Told = BTreeSet<(String, String)>;
 
 async fn send(a: &Node, b: &Node, dry_run: bool) -> Result<(TreeReport, Told), TransferError> {
     let told = Arc::new(Mutex::new(Told::new()));
     let telling = Arc::clone(&told);
-    let options = TreeOptions {
-        delete: true,
-        dry_run,
-        links: Links::KeepInside,
-        on_entry: Some(Arc::new(move |path, outcome: &EntryOutcome| {
-            telling.lock().unwrap().insert((display_path(path), format!("{outcome:?}")));
-        })),
-        ..TreeOptions::new("tree")
-    };
+    let options = tree_plan("tree").with(|it| {
+        it.set_delete(true).set_dry_run(dry_run).set_links(true).on_entry(Arc::new(
+            move |_, path, outcome: &EntryOutcome| {
+                telling.lock().unwrap().insert((display_path(path), format!("{outcome:?}")));
+            },
+        ))
+    });
     let report = a.transfer.send_tree(b.addr(), a.tree(), options).await?;
     let told = told.lock().unwrap().clone();
     Ok((report, told))
@@ -72,7 +69,7 @@ async fn dry_run_predicts_the_transfer_and_changes_nothing() {
     // For another source, the dry run selects a new directory.
     let c = Node::new(3);
     put(&c.tree(), "f", b"");
-    let options = TreeOptions { dry_run: true, ..TreeOptions::new("tree") };
+    let options = tree_plan("tree").with(|it| it.set_dry_run(true));
     let foretold = c.transfer.send_tree(b.addr(), c.tree(), options).await.unwrap();
     assert_eq!(foretold.name.to_str(), Some("tree (1)"));
 }

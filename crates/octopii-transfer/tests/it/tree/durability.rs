@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_transfer::{
-    EntryOutcome, FailureCode, FailureReason, ReceivedTree, Refusal, SendOptions, TransferError,
-    TransferOptions, TreeDestination, TreeOffer, TreeOptions, TreePolicy,
+    EntryOutcome, FailureCode, FailureReason, ReceivedTree, Refusal, TransferError,
+    TransferOptions, TreeDestination, TreeOffer, TreePolicy,
 };
 
 use super::raw_tree::{READY, RawTree, content, directory, end, file, opening, packs};
@@ -20,6 +20,7 @@ use crate::nodes::{
 };
 use crate::raw::message;
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, plan_for, tree_plan};
 
 /// Records when the policy gets the outcome of a stored file.
 struct Noting(RecordingVfs, PathBuf);
@@ -59,14 +60,13 @@ async fn ack_follows_the_sync() {
         }
         vfs.set_delay(Duration::from_millis(20));
         let noting = vfs.clone();
-        let options = TreeOptions {
-            on_entry: Some(Arc::new(move |_, outcome| {
+        let options = tree_plan("tree").with(|it| {
+            it.on_entry(Arc::new(move |_, _, outcome| {
                 if matches!(outcome, EntryOutcome::Stored { .. }) {
                     noting.note(Op::Acknowledged);
                 }
-            })),
-            ..TreeOptions::new("tree")
-        };
+            }))
+        });
         a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
         let record = vfs.record();
         // The record of the owner is announced, and becomes a note, before the files.
@@ -148,7 +148,7 @@ async fn receiver_waits_briefly_for_the_lock() {
     // A retry after such a refusal does not count as an interruption.
     let refused = vfs.locked_out();
     let tries = refused - before;
-    let options = TreeOptions::from(SendOptions { retries: 100, ..SendOptions::new("tree") });
+    let options = plan_for("tree").with(|it| it.set_retries(100));
     let letting_go = async {
         eventually("a second attempt", async || vfs.locked_out() > refused + tries).await;
         drop(held);
@@ -259,7 +259,7 @@ async fn alive_messages_without_work_time_out() {
     let c = endpoint(3);
     let mut acceptor = c.acceptor(octopii_transport::StreamKind::Tree).unwrap();
     put(&a.tree(), "f", b"x");
-    let options = SendOptions { idle_timeout: idle, ..SendOptions::new("tree") };
+    let options = plan_for("tree").with(|it| it.set_idle_timeout(idle));
     let idling = async {
         let mut hand = RawTree::accept(&mut acceptor).await;
         hand.read().await;
@@ -328,10 +328,9 @@ async fn failed_sync_ends_the_directory_transfer() {
         vfs.fail(Op::TreeSync, after, 1, ErrorKind::Other);
         let told = Arc::new(Mutex::new(Vec::new()));
         let telling = Arc::clone(&told);
-        let options = TreeOptions {
-            on_entry: Some(Arc::new(move |path, _| telling.lock().unwrap().push(path.to_owned()))),
-            ..TreeOptions::new("tree")
-        };
+        let options = tree_plan("tree").with(|it| {
+            it.on_entry(Arc::new(move |_, path, _| telling.lock().unwrap().push(path.to_owned())))
+        });
         let error = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap_err();
         assert!(
             matches!(&error, TransferError::PeerFailed { refusal, .. } if refusal.code == FailureCode::Io),
@@ -407,10 +406,9 @@ async fn cancelled_directory_keeps_complete_files_only() {
     put(&a.tree(), "large", &bytes(3_000_000));
     let begun = Arc::new(tokio::sync::Notify::new());
     let beginning = Arc::clone(&begun);
-    let options = TreeOptions {
-        on_entry: Some(Arc::new(move |_, _| beginning.notify_one())),
-        ..SendOptions { purpose: "tree".into(), ..slowly() }.into()
-    };
+    let options = slowly()
+        .with(|it| it.set_purpose("tree".into()))
+        .with(|it| it.on_entry(Arc::new(move |_, _, _| beginning.notify_one())));
     tokio::select! {
         ended = a.transfer.send_tree(b.addr(), a.tree(), options) => panic!("{ended:?}"),
         () = begun.notified() => {}
@@ -462,7 +460,7 @@ async fn resume_large_file(meanwhile: impl FnOnce(&Node)) {
         .await;
         a.endpoint.close(Duration::from_secs(5)).await;
     };
-    let slow = SendOptions { purpose: "tree".into(), ..slowly() };
+    let slow = slowly().with(|it| it.set_purpose("tree".into()));
     let (cut, ()) = tokio::join!(a.transfer.send_tree(b.addr(), a.tree(), slow), cutting);
     assert!(cut.is_err(), "{cut:?}");
     let free = async || b.lock_tree().is_some();
@@ -475,8 +473,7 @@ async fn resume_large_file(meanwhile: impl FnOnce(&Node)) {
 
     meanwhile(&b);
     let again = Node::with(1, octopii_vfs::RealVfs::shared(), options());
-    let report =
-        again.transfer.send_tree(b.addr(), a.tree(), TreeOptions::new("tree")).await.unwrap();
+    let report = again.transfer.send_tree(b.addr(), a.tree(), tree_plan("tree")).await.unwrap();
     assert!(report.is_complete() && report.stored == 1, "{report:?}");
     assert!(report.resumed_bytes >= CHECKPOINT as u64, "{report:?}");
     assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&a.tree()));

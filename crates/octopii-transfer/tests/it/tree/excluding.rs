@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use octopii_testkit::simulated;
-use octopii_transfer::{Exclude, TreeOptions};
+use octopii_transfer::Exclude;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -14,6 +14,7 @@ use rand::{RngExt, SeedableRng};
 use super::{chmod, counts, put};
 use crate::nodes::{Node, names, quick};
 use crate::recording::RecordingVfs;
+use crate::sending::{Adjust, Sending, tree_plan};
 
 /// Editors on Windows write such lists, and `$(cat list)` removes the last line feed.
 #[simulated]
@@ -23,8 +24,8 @@ async fn list_with_crlf_and_bom_keeps_its_patterns() {
     for path in ["a.key", "a.log", "a.pem", "sent", ".octopii-trees/lock"] {
         put(&a.tree(), path, b"");
     }
-    let mut options = TreeOptions { delete: true, ..TreeOptions::new("tree") };
-    options.exclude.add("\u{feff}*.key\r\n*.log\r\n.octopii-*\r\n*.pem\r");
+    let mut options = tree_plan("tree").with(|it| it.set_delete(true));
+    options = options.excluding("\u{feff}*.key\r\n*.log\r\n.octopii-*\r\n*.pem\r");
     let send = async || a.transfer.send_tree(b.addr(), a.tree(), options.clone()).await.unwrap();
     // An excluded name is no failure, even if it could not be sent.
     assert_eq!(counts(&send().await), (1, 0, 1, 0));
@@ -42,8 +43,8 @@ async fn unreadable_directory_is_not_taken_for_an_excluded_file() {
     let (a, b) = (Node::with(1, vfs.shared(), quick()), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));
     put(&a.tree(), "photos/2024/a.jpg", b"");
-    let mut options = TreeOptions { delete: true, ..TreeOptions::new("tree") };
-    options.exclude.add("*\n!*/\n!*.jpg");
+    let mut options = tree_plan("tree").with(|it| it.set_delete(true));
+    options = options.excluding("*\n!*/\n!*.jpg");
     let send = async || a.transfer.send_tree(b.addr(), a.tree(), options.clone()).await.unwrap();
     assert_eq!(send().await.stored, 1);
     chmod(&a.tree().join("photos"), 0o600);

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use octopii_testkit::simulated;
-use octopii_transfer::{FailureReason, TreeOptions};
+use octopii_transfer::FailureReason;
 
 use super::limited_dir::Limited;
 use super::{counts, failures, put};
 use crate::nodes::{Node, content, next_event, quick};
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, tree_plan};
 
 fn nodes(vfs: &Limited) -> (Node, Node) {
     let (a, b) = (Node::new(1), Node::with(2, Arc::new(vfs.clone()), quick()));
@@ -62,7 +63,7 @@ async fn coarse_times_send_only_changes() {
     set_time(&a, "from 1970", 1000);
     set_time(&a, "d/small", 1_700_000_001_500);
     a.send_tree(&b).await.unwrap();
-    let dry_run = TreeOptions { dry_run: true, ..TreeOptions::new("tree") };
+    let dry_run = tree_plan("tree").with(|it| it.set_dry_run(true));
     assert_eq!(
         counts(&a.transfer.send_tree(b.addr(), a.tree(), dry_run).await.unwrap()),
         (0, 3, 2, 0)

@@ -5,8 +5,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 
 use octopii_testkit::simulated;
 use octopii_transfer::{
-    ChunkSource, Digest, Existing, FailureCode, SendOptions, TransferError, TransferId, TreeInbox,
-    TreeLimits, TreeOptions,
+    ChunkSource, Digest, Existing, FailureCode, TransferError, TransferId, TreeInbox, TreeLimits,
 };
 use octopii_transport::StreamKind;
 
@@ -17,6 +16,7 @@ use super::raw_tree::{
 };
 use crate::nodes::{Node, endpoint, impatient, names};
 use crate::raw::message;
+use crate::sending::{Adjust, Sending, plan_for, tree_plan};
 
 /// Creates a sender and a receiver. The receiver has a file outside the inbox that must not change.
 fn nodes() -> (Node, Node) {
@@ -323,7 +323,7 @@ async fn unrequested_large_files_are_refused() {
     assert_eq!(hand.page(&[file(b"large", size), file(b"small", 5), end()]).await, [(2, 0); 3]);
     let send = |id: u128, entry, len: u64| {
         let meta = raw_tree::large_meta(TransferId(id), entry);
-        let options = SendOptions { meta, ..SendOptions::new("octopii.tree") };
+        let options = plan_for("octopii.tree").with(|it| it.set_meta(meta));
         let source = ChunkSource::Memory(vec![1; len as usize].into());
         let (transfer, addr) = (a.transfer.clone(), b.addr());
         async move { transfer.send(addr, &source, options).await }
@@ -409,7 +409,7 @@ async fn contradictory_answers_are_rejected() {
             hand.write(&answer).await;
             hand
         };
-        let sending = a.transfer.send_tree(addr, a.tree(), TreeOptions::new("tree"));
+        let sending = a.transfer.send_tree(addr, a.tree(), tree_plan("tree"));
         let (result, _hand) = tokio::join!(sending, answering);
         let error = result.unwrap_err();
         assert!(matches!(error, TransferError::Protocol(_)), "{answer:?}: {error}");

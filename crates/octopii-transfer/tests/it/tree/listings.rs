@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{fs, io};
 
 use octopii_testkit::simulated;
-use octopii_transfer::TreeOptions;
+use octopii_transfer::TransferPlan;
+
 use octopii_vfs::{
     Attributes, ChangedDirs, DirHandle, FileHandle, OpenMode, RealVfs, Timestamp, Vfs, VfsDir,
     VfsLayer,
@@ -15,6 +16,7 @@ use octopii_vfs::{
 
 use super::{counts, put};
 use crate::nodes::{Node, names, quick};
+use crate::sending::{Adjust, Sending, tree_plan};
 
 /// Counts listings. Each has all names twice, as on XFS. The first one misses `saved` while that is
 /// replaced, as on btrfs.
@@ -75,11 +77,13 @@ fn nodes() -> (Node, Node, Arc<AtomicUsize>) {
     (a, b, listings.0)
 }
 
-fn pictures(delete: bool) -> TreeOptions {
-    let mut options = TreeOptions { delete, ..TreeOptions::new("tree") };
-    options.exclude.add("*");
-    options.exclude.search("*/");
-    options.exclude.add("!*.jpg");
+fn pictures(delete: bool) -> TransferPlan {
+    let mut options = tree_plan("tree").with(|it| it.set_delete(delete));
+    let mut exclude = octopii_transfer::Exclude::default();
+    exclude.add("*");
+    exclude.search("*/");
+    exclude.add("!*.jpg");
+    options.set_exclude(exclude);
     options
 }
 
@@ -112,8 +116,9 @@ async fn changed_picture_needs_no_search_of_other_directories() {
             put(&a.tree(), path, b"");
         }
         a.transfer.send_tree(b.addr(), a.tree(), pictures(delete)).await.unwrap();
-        let mut options = TreeOptions { changed: ChangedDirs::default(), ..pictures(delete) };
-        options.changed.add(Path::new("d/m"));
+        let mut changed = ChangedDirs::default();
+        changed.add(Path::new("d/m"));
+        let options = pictures(delete).with(|it| it.set_changed(Some(changed)));
         put(&a.tree(), "d/m/2.jpg", b"");
         listings.store(0, Ordering::Relaxed);
         let report = a.transfer.send_tree(b.addr(), a.tree(), options.clone()).await.unwrap();
@@ -145,11 +150,12 @@ async fn change_without_a_picture_needs_no_search_below_it() {
         }
         put(&a.tree(), "mixed/0/1.jpg", b"");
         a.transfer.send_tree(b.addr(), a.tree(), pictures(delete)).await.unwrap();
-        let mut options = TreeOptions { changed: ChangedDirs::default(), ..pictures(delete) };
+        let mut changed = ChangedDirs::default();
         for dir in ["plain/new", "mixed/new"] {
             fs::create_dir(a.tree().join(dir)).unwrap();
-            options.changed.add_all_below(Path::new(dir));
+            changed.add_all_below(Path::new(dir));
         }
+        let options = pictures(delete).with(|it| it.set_changed(Some(changed)));
         fs::set_permissions(a.tree().join("mixed"), fs::Permissions::from_mode(0o710)).unwrap();
         listings.store(0, Ordering::Relaxed);
         let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();

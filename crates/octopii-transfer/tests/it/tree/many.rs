@@ -6,9 +6,7 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use octopii_testkit::{eventually, simulated};
-use octopii_transfer::{
-    FailureCode, Offer, Refusal, SendOptions, TransferError, TransferOptions, TreeOptions,
-};
+use octopii_transfer::{FailureCode, Offer, Refusal, TransferError, TransferOptions};
 use octopii_transport::{Acceptor, StreamKind};
 use octopii_vfs::RealVfs;
 
@@ -17,12 +15,9 @@ use super::{counts, put, read_tree};
 use crate::compressed::text;
 use crate::nodes::{Node, content, endpoint, quick, quick_or_soak};
 use crate::raw::{ACCEPT, Raw, accept_body, message, read_offer};
+use crate::sending::{Adjust, Sending, plan_for, tree_plan};
 
 const MIB: usize = 1 << 20;
-
-fn to(peers: &[SocketAddr]) -> Vec<(SocketAddr, TreeOptions)> {
-    peers.iter().map(|peer| (*peer, TreeOptions::new("tree"))).collect()
-}
 
 /// Returns the bytes that the transport of `a` has sent to these peers.
 async fn uploaded(a: &Node, addrs: &[SocketAddr]) -> u64 {
@@ -59,7 +54,7 @@ async fn directory_is_uploaded_about_once() {
     let addrs: Vec<_> = peers.iter().map(Node::addr).collect();
     let before = uploaded(&a, &addrs).await;
     let mut sent_bytes = 0;
-    for result in a.transfer.send_tree_to_all(a.tree(), to(&addrs)).await {
+    for result in a.transfer.send_tree_to_all(a.tree(), addrs.to_vec(), tree_plan("tree")).await {
         let report = result.unwrap();
         assert_eq!((counts(&report), report.stored_bytes), ((files, 0, 10, 0), bytes));
         sent_bytes += report.sent_bytes;
@@ -90,7 +85,7 @@ async fn directory_is_uploaded_about_once() {
             fs::remove_file(lost).unwrap();
         }
     }
-    let results = a.transfer.send_tree_to_all(a.tree(), to(&addrs)).await;
+    let results = a.transfer.send_tree_to_all(a.tree(), addrs.to_vec(), tree_plan("tree")).await;
     let reports: Vec<_> = results.into_iter().map(|result| result.unwrap()).collect();
     assert_eq!(reports.iter().map(|report| report.stored).collect::<Vec<_>>(), [0, 1 + 86, 86, 43]);
     let (lost, sent_bytes) =
@@ -114,11 +109,8 @@ async fn lost_relay_causes_no_second_upload() {
         connections.push(a.endpoint.connect(*addr).await.unwrap());
     }
     let sent = || connections.iter().map(|connection| connection.stats().bytes_sent).sum::<u64>();
-    let slowly = |addr: &SocketAddr| {
-        let rate_limit = NonZeroU64::new(2 * MIB as u64);
-        (*addr, SendOptions { rate_limit, ..SendOptions::new("tree") }.into())
-    };
-    let sending = a.transfer.send_tree_to_all(a.tree(), addrs.iter().map(slowly).collect());
+    let slowly = plan_for("tree").with(|it| it.set_rate_limit(NonZeroU64::new(2 * MIB as u64)));
+    let sending = a.transfer.send_tree_to_all(a.tree(), addrs.to_vec(), slowly);
     let killing = async {
         // At this rate, the transfer takes at least another second.
         eventually("the first files", async || sent() >= MIB as u64).await;
@@ -158,9 +150,8 @@ async fn shared_packs_are_compressed() {
     for (decompress, smaller) in [(&[true, true, true][..], true), (&[true, false, true], false)] {
         let peers = all(decompress);
         let addrs: Vec<_> = peers.iter().map(Node::addr).collect();
-        let mut peers_and_options = to(&addrs);
-        peers_and_options.iter_mut().for_each(|(_, options)| options.send.compress = Some(3));
-        let results = a.transfer.send_tree_to_all(a.tree(), peers_and_options).await;
+        let plan = tree_plan("tree").with(|it| it.set_compress(Some(3)));
+        let results = a.transfer.send_tree_to_all(a.tree(), addrs.clone(), plan).await;
         let sent_bytes: u64 = results.into_iter().map(|result| result.unwrap().sent_bytes).sum();
         peers.iter().for_each(|peer| {
             assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree()));
@@ -224,15 +215,14 @@ async fn unsuitable_peers_get_files_directly() {
         }
         let crawler = endpoint(9);
         let addrs: Vec<_> = peers.iter().map(Node::addr).chain([crawler.local_addr()]).collect();
-        let mut to = to(&addrs);
-        // A shared chunk uses the shortest idle timeout of its peers.
-        to.iter_mut().for_each(|(_, options)| options.send.idle_timeout = Duration::from_secs(5));
-        to[3].1.send.idle_timeout = Duration::from_secs(60);
+        let plan = tree_plan("tree").with(|it| it.set_idle_timeout(Duration::from_secs(5)));
 
         let [chunks, trees] =
             [StreamKind::Transfer, StreamKind::Tree].map(|kind| crawler.acceptor(kind).unwrap());
-        let (results, ()) =
-            tokio::join!(a.transfer.send_tree_to_all(a.tree(), to), crawl(chunks, trees));
+        let (results, ()) = tokio::join!(
+            a.transfer.send_tree_to_all(a.tree(), addrs.clone(), plan),
+            crawl(chunks, trees)
+        );
         for (peer, result) in peers.iter().zip(&results) {
             assert_eq!(counts(result.as_ref().unwrap()), (100, 0, 1, 0));
             assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree()));
@@ -256,9 +246,8 @@ async fn each_peer_has_its_own_result() {
     put(&a.tree(), "large", &content(2 * MIB));
     let gone = Node::new(4).addr();
     let addrs = [closed.addr(), b.addr(), gone, b.addr()];
-    let mut peers = to(&addrs);
-    peers.iter_mut().for_each(|(_, options)| options.send.retries = 20);
-    let results = a.transfer.send_tree_to_all(a.tree(), peers).await;
+    let plan = tree_plan("tree").with(|it| it.set_retries(20));
+    let results = a.transfer.send_tree_to_all(a.tree(), addrs.to_vec(), plan).await;
     assert!(matches!(&results[0], Err(TransferError::Refused { .. })), "{results:?}");
     assert!(matches!(&results[2], Err(TransferError::Connect(_))), "{results:?}");
     let of_b: Vec<_> = [1, 3].map(|at| counts(results[at].as_ref().unwrap())).to_vec();

@@ -3,9 +3,7 @@
 use std::net::SocketAddr;
 
 use octopii_testkit::{eventually, simulated};
-use octopii_transfer::{
-    FailureCode, FailureReason, TransferError, TreeOptions, TreeReport, TreeRequest,
-};
+use octopii_transfer::{FailureCode, FailureReason, TransferError, TreeReport};
 use octopii_transport::StreamKind;
 
 use super::raw_tree::{REFUSE, RawTree};
@@ -13,6 +11,7 @@ use super::{failures, put};
 use crate::nodes::{Node, endpoint, names, quick};
 use crate::raw::message;
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, tree_plan};
 
 async fn send(
     a: &Node,
@@ -20,11 +19,10 @@ async fn send(
     most: u64,
     dry_run: bool,
 ) -> Result<TreeReport, TransferError> {
-    let mut request =
-        TreeRequest::from(TreeOptions { delete: true, dry_run, ..TreeOptions::new("tree") });
-    request.options.exclude.add("*.log");
-    request.max_delete = Some(most);
-    a.transfer.send_tree_with(a.tree(), vec![(to, request)]).await.remove(0)
+    let mut request = tree_plan("tree").with(|it| it.set_delete(true).set_dry_run(dry_run));
+    request = request.excluding("*.log");
+    request.set_max_delete(Some(most));
+    a.transfer.send_tree(to, a.tree(), request).await
 }
 
 /// Returns a receiver that has these files in addition to those of the sender.

@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Once};
 
 use octopii_testkit::simulated;
-use octopii_transfer::{ChunkSource, Existing, InboxPolicy, Receipt, SendOptions, TransferError};
+use octopii_transfer::{ChunkSource, Existing, InboxPolicy, Receipt, TransferError};
 use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Timestamp, Vfs, VfsFile, VfsLayer};
 use tracing::span::{Attributes, Id, Record};
 
 use super::snapshot::{acl, set_attribute, set_time};
 use super::{chmod, put};
 use crate::nodes::{Node, names, quick};
+use crate::sending::{Adjust, Sending, plan_for};
 
 /// Owner, mode and modification time.
 type Stored = (u32, u32, i64);
@@ -68,11 +69,9 @@ fn nodes(disk: &Disk, existing: Existing) -> (Node, Node) {
 }
 
 async fn send(a: &Node, b: &Node, path: &Path, archive: bool) -> Result<Receipt, TransferError> {
-    let options = SendOptions::new("file");
+    let options = plan_for("file");
     match archive {
-        true => {
-            a.transfer.send_archived(path, vec![b.addr()], options).await.remove(0).into_result()
-        }
+        true => a.transfer.send(b.addr(), path, options.with(|it| it.set_archive(true))).await,
         false => a.transfer.send(b.addr(), &ChunkSource::File(path.to_owned()), options).await,
     }
 }
@@ -182,7 +181,7 @@ async fn lost_acl_causes_one_warning_on_each_side() {
             }
             ["guarded", "guarded too"].iter().for_each(|name| chmod(&a.tree().join(name), mode));
             match is_tree {
-                true => drop(a.send_archive(&b, |_| ()).await.unwrap()),
+                true => drop(a.send_archive(&b, |plan| plan).await.unwrap()),
                 false => drop(send(&a, &b, &path, true).await.unwrap()),
             }
             Advice::take("guarded")

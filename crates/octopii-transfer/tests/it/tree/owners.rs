@@ -9,14 +9,13 @@ use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
 use octopii_testkit::simulated;
-use octopii_transfer::{
-    Digest, Existing, TransferError, TransferOptions, TreeInbox, TreeOptions, TreeReport,
-};
+use octopii_transfer::{Digest, Existing, TransferError, TransferOptions, TreeInbox, TreeReport};
 use octopii_vfs::{FileHandle, OpenMode, RealVfs, Vfs, VfsLayer};
 
 use super::limited_dir::Limited;
 use super::{counts, put, read_tree};
 use crate::nodes::{Node, names, operators_endpoint, quick};
+use crate::sending::{Adjust, Sending, tree_plan};
 
 /// Returns the place in which version 0.1.0 keeps the files for the directory "tree".
 pub(super) fn beside(b: &Node) -> PathBuf {
@@ -28,9 +27,7 @@ fn with_state(id: u64, vfs: Arc<dyn Vfs>, state: &Path) -> Node {
 }
 
 async fn mirror(a: &Node, path: &Path, b: &Node) -> Result<TreeReport, TransferError> {
-    a.transfer
-        .send_tree(b.addr(), path, TreeOptions { delete: true, ..TreeOptions::new("tree") })
-        .await
+    a.transfer.send_tree(b.addr(), path, tree_plan("tree").with(|it| it.set_delete(true))).await
 }
 
 /// Each transfer has a new receiver with another id.
@@ -198,7 +195,7 @@ async fn record_of_6830065_matches_and_moves_into_the_state() {
     put(&beside(&b), "lock", b"");
     b.open_trees(|inbox| inbox.delete(true));
     let source = Some("this machine's /srv/tree".to_owned());
-    let options = TreeOptions { delete: true, source, ..TreeOptions::new("tree") };
+    let options = tree_plan("tree").with(|it| it.set_delete(true).set_source_id(source));
     let send = || a.transfer.send_tree(b.addr(), a.tree(), options.clone());
 
     let mut earlier = record.clone();
@@ -222,9 +219,9 @@ async fn sources_are_those_of_6830065() {
         format!("octopii tree of this machine's {path}"),
     ];
     for (text, is_temporary) in texts.into_iter().zip([false, true]) {
-        let mut request = octopii_transfer::TreeRequest::from(TreeOptions::new("tree"));
-        request.is_node_id_temporary = is_temporary;
-        a.transfer.send_tree_with(a.tree(), vec![(b.addr(), request)]).await.remove(0).unwrap();
+        let mut request = tree_plan("tree");
+        request.set_temporary_node_id(is_temporary);
+        a.transfer.send_tree(b.addr(), a.tree(), request).await.unwrap();
         let record =
             RealVfs.open_dir(&b.inbox()).unwrap().note(Path::new("tree")).unwrap().unwrap();
         assert_eq!(record[22..54], Digest::of(text.as_bytes()).0);
@@ -240,8 +237,7 @@ async fn longest_name_gets_a_number_too() {
     {
         let source = a.dir.path().join(parent).join(&name);
         put(&source, "f", b"");
-        let report =
-            a.transfer.send_tree(b.addr(), source, TreeOptions::new("tree")).await.unwrap();
+        let report = a.transfer.send_tree(b.addr(), source, tree_plan("tree")).await.unwrap();
         assert_eq!(report.name, Path::new(&expected));
     }
 }
@@ -270,8 +266,7 @@ async fn numbered_directories_of_other_sources_are_not_examined() {
     let send = async |n: usize| {
         let source = a.dir.path().join(format!("{n}/conf"));
         put(&source, "f", n.to_string().as_bytes());
-        let report =
-            a.transfer.send_tree(b.addr(), source, TreeOptions::new("tree")).await.unwrap();
+        let report = a.transfer.send_tree(b.addr(), source, tree_plan("tree")).await.unwrap();
         assert_eq!(
             report.name,
             PathBuf::from(if n == 0 { "conf".to_owned() } else { format!("conf ({n})") })

@@ -11,7 +11,7 @@ use std::{fs, io};
 use octopii_testkit::simulated;
 use octopii_transfer::{
     Digest, EntryOutcome, Existing, FailureReason, ReceivedTree, Refusal, TransferError,
-    TreeDestination, TreeInbox, TreeOffer, TreeOptions, TreePolicy, TreeReport, TreeRequest,
+    TransferPlan, TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeReport,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::{DirHandle, RealVfs, Vfs, VfsLayer};
@@ -21,12 +21,13 @@ use super::{failures, put};
 use crate::nodes::{Node, endpoint, names, quick};
 use crate::raw::message;
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, tree_plan};
 
 const UNLISTED: u8 = 21;
 const ABSENT: u8 = 22;
 
-fn mirror() -> TreeOptions {
-    TreeOptions { delete: true, ..TreeOptions::new("tree") }
+fn mirror() -> TransferPlan {
+    tree_plan("tree").with(|it| it.set_delete(true))
 }
 
 async fn send(a: &Node, b: &Node) -> TreeReport {
@@ -93,7 +94,8 @@ async fn entry_that_moves_behind_the_walk_keeps_its_copy() {
         let copy = mirrored(&a, &b, &["drafts/old/notes", "drafts/thesis", "gone"]).await;
         fs::remove_file(a.tree().join("gone")).unwrap();
         rename_after_listing(&b, a.tree().join(moved), a.tree().join("final"));
-        let send = || a.transfer.send_tree(b.addr(), a.tree(), TreeOptions { strict, ..mirror() });
+        let send =
+            || a.transfer.send_tree(b.addr(), a.tree(), mirror().with(|it| it.set_strict(strict)));
         let report = send().await.unwrap();
         assert_eq!(failures(&report), [(moved.to_owned(), FailureReason::Vanished)]);
         assert!(copy.join(moved).exists() && !copy.join("gone").exists());
@@ -196,7 +198,7 @@ async fn lookup_discloses_no_excluded_entry() {
         (answers, hand)
     };
     let mut options = mirror();
-    options.exclude.add("/secret/");
+    options = options.excluding("/secret/");
     let (sent, (answers, _hand)) =
         tokio::join!(a.transfer.send_tree(b.local_addr(), a.tree(), options), asking);
     assert_eq!(answers, [1, 0, 1, 1, 1, 1]);
@@ -259,21 +261,16 @@ async fn limit_shows_its_entries_in_a_dry_run_and_leaves_no_hidden_files() {
     let removed = Arc::new(Mutex::new(Vec::new()));
     for (run, dry_run) in [true, false, false].into_iter().enumerate() {
         let noting = Arc::clone(&removed);
-        let mut request = TreeRequest::from(TreeOptions { dry_run, ..mirror() });
-        request.max_delete = Some(1);
-        request.options.on_entry = Some(Arc::new(move |path, outcome| {
+        let mut request = mirror().with(|it| it.set_dry_run(dry_run));
+        request.set_max_delete(Some(1));
+        request.on_entry(Arc::new(move |_, path, outcome| {
             noting
                 .lock()
                 .unwrap()
                 .extend((*outcome == EntryOutcome::Removed).then(|| path.to_owned()));
         }));
         put(&a.tree(), &format!("new{run}"), b"");
-        let error = a
-            .transfer
-            .send_tree_with(a.tree(), vec![(b.addr(), request)])
-            .await
-            .remove(0)
-            .unwrap_err();
+        let error = a.transfer.send_tree(b.addr(), a.tree(), request).await.unwrap_err();
         assert!(error.to_string().contains("over the limit of 1"), "{error}");
         assert_eq!(*removed.lock().unwrap(), ["d/3", "d", "1", "2"].map(Path::new));
         assert_eq!(b.hidden(true), [""; 0]);
@@ -286,10 +283,10 @@ async fn send_over(
     a: &Node,
     b: &Node,
     source: &Path,
-    mut options: TreeOptions,
+    mut options: TransferPlan,
 ) -> Result<TreeReport, String> {
     b.open_trees(|inbox| inbox.delete(true).existing(Existing::Replace));
-    options.send.name = Some("tree".to_owned());
+    options.set_name(Some("tree".to_owned()));
     a.transfer.send_tree(b.addr(), source, options).await.map_err(|error| error.to_string())
 }
 
@@ -299,14 +296,11 @@ async fn source_in_the_destination_is_refused() {
     let tree = b.inbox().join("tree");
     ["build/deep/index", "src"].iter().for_each(|path| put(&tree, path, b""));
     std::os::unix::fs::symlink(tree.join("build/deep"), a.dir.path().join("link")).unwrap();
-    let named = TreeOptions { source: Some("site".to_owned()), ..mirror() };
+    let named = mirror().with(|it| it.set_source_id(Some("site".to_owned())));
     for source in [tree.clone(), tree.join("build"), a.dir.path().join("link")] {
-        for options in [
-            mirror(),
-            named.clone(),
-            TreeOptions { dry_run: true, ..mirror() },
-            TreeOptions::new("tree"),
-        ] {
+        for options in
+            [mirror(), named.clone(), mirror().with(|it| it.set_dry_run(true)), tree_plan("tree")]
+        {
             let error = send_over(&a, &b, &source, options).await.unwrap_err();
             assert!(error.contains("the source is the destination, or lies inside it"), "{error}");
         }
@@ -321,7 +315,7 @@ async fn destination_in_the_source_must_be_excluded() {
     put(&b.inbox(), "file", b"");
     let excluding = |pattern| {
         let mut options = mirror();
-        options.exclude.add(pattern);
+        options = options.excluding(pattern);
         options
     };
     let error = send_over(&a, &b, &b.inbox(), mirror()).await.unwrap_err();
@@ -384,9 +378,9 @@ async fn destination_behind_a_bind_mount_is_found_in_the_source() {
     let b = Node::with(2, Arc::new(Hiding(a.tree().canonicalize().unwrap())), quick());
     let inbox = TreeInbox::new(a.tree().join("backup")).delete(true).existing(Existing::Replace);
     b.transfer.receive_trees("tree", inbox);
-    let mut missing = TreeOptions { dry_run: true, ..mirror() };
-    missing.send.name = Some("missing".to_owned());
-    for options in [missing, TreeOptions { dry_run: true, ..mirror() }, mirror()] {
+    let mut missing = mirror().with(|it| it.set_dry_run(true));
+    missing.set_name(Some("missing".to_owned()));
+    for options in [missing, mirror().with(|it| it.set_dry_run(true)), mirror()] {
         let error =
             a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap_err().to_string();
         assert!(error.contains("inside the source, at backup"), "{error}");

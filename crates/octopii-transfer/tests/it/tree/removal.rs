@@ -9,14 +9,15 @@ use std::sync::{Arc, Mutex};
 
 use octopii_testkit::simulated;
 use octopii_transfer::{
-    EntryOutcome, Exclude, Existing, FailureCode, FailureReason, Links, SourceError, TransferError,
-    TreeLimits, TreeOptions, TreeReport,
+    EntryOutcome, Exclude, Existing, FailureCode, FailureReason, SourceError, TransferError,
+    TransferPlan, TreeLimits, TreeReport,
 };
 
 use super::raw_tree::{RawTree, directory, end};
 use super::{chmod, counts, failures, put, read_tree, read_tree_entry};
 use crate::nodes::{Node, names, operators_endpoint, quick};
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, tree_plan};
 
 /// Sends the directory with removal. Also returns the paths that were reported as removed.
 async fn send(a: &Node, b: &Node) -> Result<(TreeReport, BTreeSet<String>), TransferError> {
@@ -26,22 +27,20 @@ async fn send(a: &Node, b: &Node) -> Result<(TreeReport, BTreeSet<String>), Tran
 async fn send_with(
     a: &Node,
     b: &Node,
-    adjust: impl FnOnce(TreeOptions) -> TreeOptions,
+    adjust: impl FnOnce(TransferPlan) -> TransferPlan,
 ) -> Result<(TreeReport, BTreeSet<String>), TransferError> {
     let removed = Arc::new(Mutex::new(BTreeSet::new()));
     let telling = Arc::clone(&removed);
-    let options = TreeOptions {
-        delete: true,
-        on_entry: Some(Arc::new(move |path, outcome| {
+    let options = tree_plan("tree").with(|it| {
+        it.set_delete(true).on_entry(Arc::new(move |_, path, outcome| {
             if *outcome == EntryOutcome::Removed {
                 assert!(
                     telling.lock().unwrap().insert(path.to_str().unwrap().to_owned()),
                     "told twice"
                 );
             }
-        })),
-        ..TreeOptions::new("tree")
-    };
+        }))
+    });
     let report = a.transfer.send_tree(b.addr(), a.tree(), adjust(options)).await?;
     let removed = removed.lock().unwrap().clone();
     assert_eq!(report.removed, removed.len() as u64);
@@ -95,10 +94,10 @@ async fn removal_is_limited_to_unlisted_files() {
 #[simulated]
 async fn excluded_files_are_neither_sent_nor_removed() {
     let (a, b) = nodes();
-    let excluding = |options: TreeOptions| {
+    let excluding = |options: TransferPlan| {
         let mut exclude = Exclude::default();
         exclude.add("*.log\n/d/cache/");
-        TreeOptions { exclude, ..options }
+        options.with(|it| it.set_exclude(exclude))
     };
     put(&a.tree(), "here.log", b"");
     put(&a.tree(), "d/cache/here", b"");
@@ -114,7 +113,7 @@ async fn excluded_files_are_neither_sent_nor_removed() {
     symlink("../../cache", tree.join("d/cache")).unwrap();
     fs::remove_dir_all(a.tree().join("gone")).unwrap();
     let (foretold, _) =
-        send_with(&a, &b, |options| TreeOptions { dry_run: true, ..excluding(options) })
+        send_with(&a, &b, |options| excluding(options).with(|it| it.set_dry_run(true)))
             .await
             .unwrap();
     let (report, removed) = send_with(&a, &b, excluding).await.unwrap();
@@ -128,7 +127,7 @@ async fn excluded_files_are_neither_sent_nor_removed() {
     assert!(b.inbox().join("cache/there").exists());
     fs::remove_file(tree.join("d/cache")).unwrap();
     // Without the patterns, the receiver removes these files.
-    send_with(&a, &b, |options| TreeOptions { links: Links::KeepInside, ..options }).await.unwrap();
+    send_with(&a, &b, |options| options.with(|it| it.set_links(true))).await.unwrap();
     assert_eq!(read_tree(&tree), read_tree(&a.tree()));
 }
 
@@ -137,9 +136,9 @@ async fn excluded_files_are_neither_sent_nor_removed() {
 async fn other_file_system_removes_nothing() {
     let (a, b) = nodes();
     let device = fs::metadata(a.tree()).unwrap().dev();
-    send_with(&a, &b, |options| TreeOptions { device: Some(device), ..options }).await.unwrap();
+    send_with(&a, &b, |options| options.with(|it| it.set_device(Some(device)))).await.unwrap();
     fs::remove_dir_all(a.tree()).unwrap();
-    let other = |options| TreeOptions { device: Some(device + 1), ..options };
+    let other = |options: TransferPlan| options.with(|it| it.set_device(Some(device + 1)));
     let error = send_with(&a, &b, other).await.unwrap_err();
     assert!(matches!(error, TransferError::Source(SourceError::OtherFileSystem(_))), "{error}");
     assert!(b.inbox().join("tree/a").exists());
@@ -244,7 +243,7 @@ async fn mount_points_are_not_removed() {
     vfs.mount("tree/mounted");
     // A dry run reports the same outcomes.
     let (foretold, _) =
-        send_with(&a, &b, |options| TreeOptions { dry_run: true, ..options }).await.unwrap();
+        send_with(&a, &b, |options| options.with(|it| it.set_dry_run(true))).await.unwrap();
     let (report, removed) = send(&a, &b).await.unwrap();
     assert_eq!(failures(&report), [("mounted".to_owned(), FailureReason::NameConflict)]);
     assert_eq!((foretold.failures, foretold.removed), (report.failures, report.removed));
@@ -291,7 +290,8 @@ async fn only_creator_and_operators_update_directory() {
     let (a, b, liar) = (Node::new(1), Node::new(2), Node::new(3));
     let operator = Node::on(operators_endpoint(4), octopii_vfs::RealVfs::shared(), quick());
     b.open_trees(|inbox| inbox.delete(true));
-    let claimed = |options| TreeOptions { source: Some("photos".to_owned()), ..options };
+    let claimed =
+        |options: TransferPlan| options.with(|it| it.set_source_id(Some("photos".to_owned())));
     let fill =
         || ["1", "2", "3", "4"].iter().for_each(|name| put(&a.tree(), name, name.as_bytes()));
     let there = || names(&b.inbox().join("tree"));
@@ -299,16 +299,16 @@ async fn only_creator_and_operators_update_directory() {
     send_with(&a, &b, claimed).await.unwrap();
     put(&liar.tree(), "5", b"5");
     put(&liar.tree(), "1", b"a lie");
-    let mut options = claimed(TreeOptions::new("tree"));
+    let mut options = claimed(tree_plan("tree"));
     for dry_run in [true, false] {
-        (options.delete, options.dry_run) = (true, dry_run);
+        options.set_delete(true).set_dry_run(dry_run);
         let error =
             liar.transfer.send_tree(b.addr(), liar.tree(), options.clone()).await.unwrap_err();
         assert!(error.to_string().contains("it came from another node"), "{error}");
         assert_eq!(names(&b.inbox()), ["tree"]);
     }
     for (delete, dry_run) in [(false, true), (false, false), (true, true), (true, false)] {
-        (options.delete, options.dry_run) = (delete, dry_run);
+        options.set_delete(delete).set_dry_run(dry_run);
         let report = liar.transfer.send_tree(b.addr(), liar.tree(), options.clone()).await.unwrap();
         assert_eq!(
             (report.name.to_str(), report.removed),
@@ -402,7 +402,7 @@ async fn interrupted_removal_continues() {
     vfs.hang(Op::TreeRemove);
     let (endpoint, addr, slow) = (a.endpoint.clone(), b.addr(), vfs.clone());
     let is_cut = AtomicBool::new(false);
-    let cut = move |_: &std::path::Path, outcome: &EntryOutcome| {
+    let cut = move |_, _: &std::path::Path, outcome: &EntryOutcome| {
         if *outcome == EntryOutcome::Removed && !is_cut.swap(true, Ordering::Relaxed) {
             let (endpoint, slow) = (endpoint.clone(), slow.clone());
             tokio::spawn(async move {
@@ -412,9 +412,8 @@ async fn interrupted_removal_continues() {
             });
         }
     };
-    let mut options =
-        TreeOptions { delete: true, on_entry: Some(Arc::new(cut)), ..TreeOptions::new("tree") };
-    options.send.retries = 5;
+    let mut options = tree_plan("tree").with(|it| it.set_delete(true).on_entry(Arc::new(cut)));
+    options.set_retries(5);
     let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
     assert!(report.retries >= 1 && report.is_complete(), "{report:?}");
     assert!(

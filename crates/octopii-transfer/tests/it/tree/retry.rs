@@ -8,32 +8,32 @@ use std::time::Duration;
 
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    ChunkSource, EntryOutcome, Existing, SendOptions, SourceError, TransferError, TransferId,
-    TreeInbox, TreeOptions,
+    ChunkSource, EntryOutcome, Existing, SourceError, TransferError, TransferId, TransferPlan,
+    TreeInbox,
 };
 
 use super::raw_tree::{RawTree, content, end, file, file_with, large_meta, opening};
 use super::{put, read_tree};
 use crate::nodes::{Node, content as bytes, names, quick};
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, plan_for};
 
 const MIB: u64 = 1 << 20;
 
 /// Returns options that call `act` when the receiver has stored the first file. A large file is
 /// still in transfer then.
-fn once_stored(retries: u32, act: impl Fn() + Send + Sync + 'static) -> TreeOptions {
+fn once_stored(retries: u32, act: impl Fn() + Send + Sync + 'static) -> TransferPlan {
     let done = AtomicBool::new(false);
     let send =
-        SendOptions { retries, rate_limit: NonZeroU64::new(MIB), ..SendOptions::new("tree") };
-    TreeOptions {
-        on_entry: Some(Arc::new(move |_, outcome| {
+        plan_for("tree").with(|it| it.set_retries(retries).set_rate_limit(NonZeroU64::new(MIB)));
+    send.with(|it| {
+        it.on_entry(Arc::new(move |_, _, outcome| {
             if matches!(outcome, EntryOutcome::Stored { .. }) && !done.swap(true, Ordering::Relaxed)
             {
                 act();
             }
-        })),
-        ..send.into()
-    }
+        }))
+    })
 }
 
 /// Returns a function that closes the connection of `from` to `to`.
@@ -68,7 +68,7 @@ async fn directory_transfer_resumes_after_lost_connection() {
     assert!(matches!(error, TransferError::Lost(_)), "{error}");
     // A new name, so that all files are sent again.
     let mut options = once_stored(3, cut(&a, &b));
-    options.send.name = Some("second".to_owned());
+    options.set_name(Some("second".to_owned()));
     let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
     assert!(report.is_complete() && report.retries >= 1, "{report:?}");
     assert_eq!((report.stored + report.unchanged, report.directories), (22, 2), "{report:?}");
@@ -96,7 +96,7 @@ async fn replaced_source_removes_nothing() {
         fs::create_dir(&tree).unwrap();
         cut();
     };
-    let options = TreeOptions { delete: true, ..once_stored(3, make_anew) };
+    let options = once_stored(3, make_anew).with(|it| it.set_delete(true));
     let error = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap_err();
     assert!(matches!(error, TransferError::Source(SourceError::Replaced(_))), "{error}");
     let mut left = read_tree(&b.inbox().join("tree"));
@@ -116,7 +116,7 @@ async fn time_limit_includes_all_attempts() {
         tokio::spawn(async move { endpoint.close(Duration::from_secs(1)).await });
     };
     let mut options = once_stored(u32::MAX, leave);
-    options.send.timeout = Some(Duration::from_secs(5));
+    options.set_timeout(Some(Duration::from_secs(5)));
     let error = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap_err();
     assert!(matches!(error, TransferError::Timeout { .. }), "{error}");
 }
@@ -165,8 +165,7 @@ async fn late_chunk_is_not_stored_as_newer_version() {
         file_with(b"large", old.len() as u64, 0o644, [seconds, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0])
     };
     let send = |content: &[u8]| {
-        let options =
-            SendOptions { meta: large_meta(TransferId(7), 0), ..SendOptions::new("octopii.tree") };
+        let options = plan_for("octopii.tree").with(|it| it.set_meta(large_meta(TransferId(7), 0)));
         let (transfer, addr, chunk) =
             (a.transfer.clone(), b.addr(), ChunkSource::Memory(content.to_vec().into()));
         tokio::spawn(async move { transfer.send(addr, &chunk, options).await })
@@ -201,7 +200,7 @@ async fn retry_after_lost_ack_updates_same_directory() {
             TreeInbox::new(b.inbox()).existing(existing).on_received(move |_| first.close("cut"));
         b.transfer.receive_trees("tree", inbox);
         put(&a.tree(), "f", b"x");
-        let options = SendOptions { retries: 5, ..SendOptions::new("tree") };
+        let options = plan_for("tree").with(|it| it.set_retries(5));
         let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
         assert!(report.retries >= 1 && report.is_complete(), "{existing:?}: {report:?}");
         assert_eq!(names(&b.inbox()), ["tree"], "{existing:?}");

@@ -9,12 +9,13 @@ use std::time::{Duration, SystemTime};
 
 use octopii_testkit::simulated;
 use octopii_transfer::{
-    EntryOutcome, Existing, FailureCode, FailureReason, Links, Phase, SendOptions, SourceError,
-    TransferError, TreeOptions, TreeReport,
+    EntryOutcome, Existing, FailureCode, FailureReason, Phase, SourceError, TransferError,
+    TreeReport,
 };
 
 use super::{chmod, counts, failures, put, read_tree};
 use crate::nodes::{Node, content, names, next_event};
+use crate::sending::{Adjust, Sending, plan_for, tree_plan};
 
 /// Creates files with sizes around the limits, empty directories, and unusual names, modes and
 /// times. Returns the number of files.
@@ -108,11 +109,11 @@ async fn many_small_files_arrive() {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let (told, progress) = (Arc::clone(&seen), Arc::new(Mutex::new(Vec::new())));
     let latest = Arc::clone(&progress);
-    let mut options = TreeOptions::new("tree");
-    options.on_entry = Some(Arc::new(move |path, outcome| {
+    let mut options = tree_plan("tree");
+    options.on_entry(Arc::new(move |_, path, outcome| {
         told.lock().unwrap().push((path.to_owned(), outcome.clone()));
     }));
-    options.send.progress = Some(Arc::new(move |now| latest.lock().unwrap().push(now)));
+    options.on_progress(Arc::new(move |now| latest.lock().unwrap().push(now)));
     let report = a.transfer.send_tree(b.addr(), &tree, options).await.unwrap();
     assert_eq!(counts(&report), (3000, 0, 61, 0));
     assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&tree));
@@ -153,7 +154,7 @@ async fn what_is_not_sent_is_reported() {
     let theirs = next_event(&received).await.report;
     assert_eq!(failures(&theirs), expected, "the receiver knows what it did not get");
 
-    let options = TreeOptions { links: Links::KeepInside, ..TreeOptions::new("tree") };
+    let options = tree_plan("tree").with(|it| it.set_links(true));
     let report = a.transfer.send_tree(b.addr(), &tree, options.clone()).await.unwrap();
     assert_eq!(failures(&report), [link("absolute"), link("dir/outside"), omitted("socket")]);
     assert_eq!(counts(&report), (2, 2, 2, 3));
@@ -181,7 +182,7 @@ async fn what_cannot_be_read_ends_the_tree_only_if_asked() {
     chmod(&tree.join("secret"), 0o000);
     let report = a.send_tree(&b).await.unwrap();
     assert_eq!(failures(&report), [("secret".to_owned(), FailureReason::Unreadable)]);
-    let options = TreeOptions { strict: true, ..TreeOptions::new("tree") };
+    let options = tree_plan("tree").with(|it| it.set_strict(true));
     let error = a.transfer.send_tree(b.addr(), &tree, options).await.unwrap_err();
     chmod(&tree.join("secret"), 0o700);
     assert!(matches!(error, TransferError::Source(SourceError::Unreadable { .. })), "{error}");
@@ -197,7 +198,7 @@ async fn checksums_detect_changes_with_equal_times() {
     put(&tree, "sly", b"before");
     put(&tree, "touched", b"same");
     put(&tree, "large", &content(2_000_000));
-    let options = TreeOptions { checksum: true, ..TreeOptions::new("tree") };
+    let options = tree_plan("tree").with(|it| it.set_checksum(true));
     let first = a.transfer.send_tree(b.addr(), &tree, options.clone()).await.unwrap();
     assert_eq!(counts(&first), (3, 0, 1, 0));
     let time = fs::metadata(tree.join("sly")).unwrap().modified().unwrap();
@@ -272,16 +273,16 @@ async fn only_directories_are_trees_and_somebody_must_take_them() {
     assert!(matches!(error, TransferError::Refused { .. }), "{error}");
     b.open_trees(|inbox| inbox);
     let file = a.source("file", b"x");
-    let options = || SendOptions::new("tree");
+    let options = || plan_for("tree");
     let error = a.transfer.send_tree(b.addr(), &file, options()).await.unwrap_err();
     assert!(matches!(error, TransferError::Source(SourceError::NotADirectory(_))), "{error}");
     let error =
         a.transfer.send_tree(b.addr(), file.with_file_name("no"), options()).await.unwrap_err();
     assert!(matches!(error, TransferError::Source(SourceError::NotFound(_))), "{error}");
-    let named = SendOptions { name: Some("other".to_owned()), ..options() };
+    let named = options().with(|it| it.set_name(Some("other".to_owned())));
     let report = a.transfer.send_tree(b.addr(), a.tree(), named).await.unwrap();
     assert_eq!((report.name.to_str(), counts(&report)), (Some("other"), (0, 0, 1, 0)));
-    let bad = SendOptions { name: Some("../up".to_owned()), ..options() };
+    let bad = options().with(|it| it.set_name(Some("../up".to_owned())));
     let error = a.transfer.send_tree(b.addr(), a.tree(), bad).await.unwrap_err();
     assert!(matches!(error, TransferError::Refused { .. }), "{error}");
 }
@@ -296,7 +297,7 @@ async fn a_limited_rate_is_kept() {
     }
     put(&a.tree(), "large", &content(2_000_000));
     let rate_limit = std::num::NonZeroU64::new(3_000_000);
-    let options = SendOptions { rate_limit, ..SendOptions::new("tree") };
+    let options = plan_for("tree").with(|it| it.set_rate_limit(rate_limit));
     let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
     assert_eq!((report.stored, report.stored_bytes), (21, 3_000_000));
 

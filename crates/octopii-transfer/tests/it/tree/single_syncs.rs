@@ -6,12 +6,13 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use octopii_testkit::{eventually, simulated};
-use octopii_transfer::{FailureCode, Links, TransferError, TreeOptions};
+use octopii_transfer::{FailureCode, TransferError};
 
 use super::raw_tree::{RawTree, content, directory, file};
 use super::{counts, failures, put, read_tree};
 use crate::nodes::{Node, content as bytes, names, quick};
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, tree_plan};
 
 /// The receiver's file system also refuses to rename an unsynced file.
 fn nodes() -> (Node, Node, RecordingVfs) {
@@ -38,7 +39,7 @@ async fn each_file_and_directory_is_synced() {
     put(&a.tree(), "large", &bytes(1_500_000));
     fs::create_dir(a.tree().join("empty")).unwrap();
     symlink("large", a.tree().join("link")).unwrap();
-    let options = TreeOptions { links: Links::KeepInside, ..TreeOptions::new("tree") };
+    let options = tree_plan("tree").with(|it| it.set_links(true));
     let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
     assert_eq!((counts(&report), unsynced(&vfs)), ((3, 0, 4, 0), vec![]));
     assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&a.tree()));
@@ -71,8 +72,8 @@ async fn removals_are_synced() {
     let (a, b, vfs) = nodes();
     fs::create_dir(a.tree().join("d")).unwrap();
     a.send_tree(&b).await.unwrap();
-    let mut options = TreeOptions { delete: true, ..TreeOptions::new("tree") };
-    options.exclude.add("*.log");
+    let mut options = tree_plan("tree").with(|it| it.set_delete(true));
+    options = options.excluding("*.log");
     for path in ["tree/d/gone", "tree/old/gone", "tree/stays/gone", "tree/stays/a.log"] {
         put(&b.inbox(), path, b"");
     }

@@ -6,10 +6,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use octopii_transfer::{Digest, TransferError, TreeOptions, TreeReport, TreeRequest};
+use octopii_transfer::{Digest, TransferError, TransferPlan, TreeReport};
 use octopii_vfs::{DirHandle, ExtendedAttributes, RealVfs, SpecialFile, Timestamp, Vfs, VfsInode};
 
 use crate::nodes::Node;
+use crate::sending::{Adjust, Sending, tree_plan};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Seen {
@@ -108,16 +109,13 @@ pub(crate) fn acl(user: u32) -> Vec<u8> {
 }
 
 impl Node {
-    /// Sends the tree as an archive with removal. `adjust` changes the request.
+    /// Sends the tree as an archive with removal. `adjust` changes the plan.
     pub(crate) async fn send_archive(
         &self,
         to: &Node,
-        adjust: impl FnOnce(&mut TreeRequest),
+        adjust: impl FnOnce(TransferPlan) -> TransferPlan,
     ) -> Result<TreeReport, TransferError> {
-        let mut request =
-            TreeRequest::from(TreeOptions { delete: true, ..TreeOptions::new("tree") });
-        request.archive = true;
-        adjust(&mut request);
-        self.transfer.send_tree_with(self.tree(), vec![(to.addr(), request)]).await.remove(0)
+        let plan = tree_plan("tree").with(|it| it.set_delete(true).set_archive(true));
+        self.transfer.send_tree(to.addr(), self.tree(), adjust(plan)).await
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use octopii_testkit::simulated;
-use octopii_transfer::{FailureReason, Links, TransferError, TreeOptions};
+use octopii_transfer::{FailureReason, TransferError};
 use octopii_transport::StreamKind;
 
 use super::raw_tree::{READY, RawTree, results, verdicts};
@@ -15,6 +15,7 @@ use super::{counts, failures, put};
 use crate::nodes::{Node, content, endpoint, quick};
 use crate::raw::message;
 use crate::recording::RecordingVfs;
+use crate::sending::{Adjust, Sending, tree_plan};
 
 const PACK: u8 = 6;
 const END: u8 = 8;
@@ -68,7 +69,7 @@ async fn target_of_a_new_link_is_not_sent() {
             assert_eq!(body[..11], [1, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1], "{len} {of_directory}");
             hand
         };
-        let sending = a.transfer.send_tree(b.local_addr(), a.tree(), TreeOptions::new("tree"));
+        let sending = a.transfer.send_tree(b.local_addr(), a.tree(), tree_plan("tree"));
         tokio::select! {
             ended = sending => panic!("{len} {of_directory}: {ended:?}"),
             _ = receiving => {}
@@ -110,7 +111,7 @@ async fn large_file_changed_after_walk_is_reported() {
         hand.write(&message(9, &[counts, manifest.unwrap()].concat())).await;
         hand
     };
-    let sending = a.transfer.send_tree(b.local_addr(), a.tree(), TreeOptions::new("tree"));
+    let sending = a.transfer.send_tree(b.local_addr(), a.tree(), tree_plan("tree"));
     let (sent, _hand) = tokio::join!(sending, receiving);
     let report = sent.unwrap();
     assert_eq!(failures(&report), [("f".to_owned(), FailureReason::Changed)]);
@@ -129,11 +130,9 @@ async fn too_long_name_is_reported() {
     odd.set_odd();
     let heard = Arc::new(Mutex::new(0));
     let hearing = Arc::clone(&heard);
-    let options = TreeOptions {
-        links: Links::KeepInside,
-        on_entry: Some(Arc::new(move |_, _| *hearing.lock().unwrap() += 1)),
-        ..TreeOptions::new("tree")
-    };
+    let options = tree_plan("tree").with(|it| {
+        it.set_links(true).on_entry(Arc::new(move |_, _, _| *hearing.lock().unwrap() += 1))
+    });
     let report = a.transfer.send_tree(b.addr(), a.tree(), options.clone()).await.unwrap();
     let long = "z".repeat(300);
     let expected = [
@@ -149,13 +148,13 @@ async fn too_long_name_is_reported() {
     put(&b.inbox(), "tree/d/theirs", b"");
     for dry_run in [true, false] {
         let options =
-            TreeOptions { delete: true, links: Links::Skip, dry_run, ..TreeOptions::new("tree") };
+            tree_plan("tree").with(|it| it.set_delete(true).set_links(false).set_dry_run(dry_run));
         fs::remove_file(a.tree().join("l")).unwrap_or(());
         let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
         assert_eq!((report.removed, report.failed), (1, 2), "{report:?}");
         assert_eq!(b.inbox().join("tree/d/theirs").exists(), dry_run);
     }
-    let options = TreeOptions { strict: true, ..options };
+    let options = options.with(|it| it.set_strict(true));
     let error = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap_err();
     assert!(matches!(error, TransferError::Source(_)), "{error}");
 }

@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use octopii_testkit::simulated;
-use octopii_transfer::{FailureReason, TransferOptions, TreeOptions};
+use octopii_transfer::{FailureReason, TransferOptions};
 use octopii_vfs::{RealVfs, Vfs, VfsLayer};
 
 use super::raw_tree::{RawTree, content, end, file};
 use super::{counts, failures, put, read_tree};
 use crate::nodes::{Node, quick};
+use crate::sending::{Adjust, Sending, tree_plan};
 
 const MIB: u64 = 1 << 20;
 const RESERVE: u64 = 64 * MIB;
@@ -69,7 +70,7 @@ async fn update_needs_room_for_one_file() {
                     &vec![version; size as usize + usize::from(version)],
                 );
             }
-            let dry_run = TreeOptions { dry_run: true, ..TreeOptions::new("tree") };
+            let dry_run = tree_plan("tree").with(|it| it.set_dry_run(true));
             if version == 2 {
                 let predicted = a.transfer.send_tree(b.addr(), a.tree(), dry_run).await.unwrap();
                 assert_eq!(failures(&predicted), [], "{sizes:?}");

@@ -5,13 +5,14 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, symlink};
 
 use octopii_testkit::{eventually, simulated};
-use octopii_transfer::{Existing, TransferOptions, TreeOptions};
+use octopii_transfer::{Existing, TransferOptions};
 use octopii_vfs::{RealVfs, staging_name};
 
 use super::raw_tree::{RawTree, content, directory, file};
 use super::{chmod, counts, put, read_tree};
 use crate::nodes::{Node, content as bytes, names, quick};
 use crate::recording::{Op, RecordingVfs};
+use crate::sending::{Adjust, Sending, tree_plan};
 
 const PART: &str = ".octopii-00000000000000000000000000000007.part";
 
@@ -172,7 +173,7 @@ async fn own_files_in_the_source_are_ignored() {
     put(&a.tree(), ".octopii-trees/0/owner", b"");
     put(&a.tree().join("d").join(staging_name()), PART, b"");
     put(&b.inbox(), "tree/gone", b"");
-    let options = TreeOptions { delete: true, ..TreeOptions::new("tree") };
+    let options = tree_plan("tree").with(|it| it.set_delete(true));
     let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
     assert_eq!((counts(&report), report.removed, b.hidden(true)), ((0, 1, 2, 0), 1, vec![]));
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use octopii_testkit::loopback::{self, Link};
 use octopii_testkit::{DEADLINE, eventually, simulated};
-use octopii_transfer::{ChunkSource, Existing, SendOptions, TransferError, TransferOptions};
+use octopii_transfer::{ChunkSource, Existing, TransferError, TransferOptions};
 use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
 use tokio::time::{sleep, timeout};
@@ -14,6 +14,7 @@ use super::raw_tree::{READY, RawTree, end, file, opening, verdicts};
 use crate::nodes::{Node, content, endpoint, quick};
 use crate::raw::{ACCEPT, Raw, accept_body, message, read_offer};
 use crate::recording::RecordingVfs;
+use crate::sending::{Adjust, Sending, plan_for};
 
 /// If checksums are compared, the receiver reads all files of a page before it answers. Meanwhile
 /// it holds the lock of the directory. It must stop when the sender disconnects.
@@ -92,8 +93,7 @@ async fn receiver_without_results_times_out() {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        let options =
-            SendOptions { idle_timeout: Duration::from_millis(400), ..SendOptions::new("tree") };
+        let options = plan_for("tree").with(|it| it.set_idle_timeout(Duration::from_millis(400)));
         let sent = tokio::select! {
             sent = timeout(Duration::from_secs(60), a.transfer.send_tree(c.local_addr(), a.tree(), options)) => sent,
             ((), ()) = async { tokio::join!(tree, chunk) } => unreachable!("neither ends"),
@@ -114,7 +114,7 @@ async fn slow_link_is_no_stall() {
     receiver.open_trees(|inbox| inbox);
     loopback::set_link(sender.addr(), Link { rate: 8_000, queue: DEADLINE, ..Link::default() });
     let data = content(800_000);
-    let options = |purpose| SendOptions { idle_timeout, ..SendOptions::new(purpose) };
+    let options = |purpose| plan_for(purpose).with(|it| it.set_idle_timeout(idle_timeout));
 
     let source = ChunkSource::File(sender.source("f", &data));
     sender.transfer.send(receiver.addr(), &source, options("file")).await.unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use octopii_testkit::simulated;
 use octopii_transfer::{
-    AckLevel, ChunkSource, Digest, FailureCode, Receipt, SendOptions, TransferError, TransferId,
+    AckLevel, ChunkSource, Digest, FailureCode, Receipt, TransferError, TransferId,
 };
 
 use super::raw_tree::{
@@ -15,6 +15,7 @@ use crate::compressed::frame;
 use crate::nodes::{Node, names, quick};
 use crate::raw::message;
 use crate::recording::RecordingVfs;
+use crate::sending::{Adjust, Sending, plan_for};
 
 const MIB: usize = 1 << 20;
 
@@ -35,13 +36,12 @@ async fn ship(
     let meta = large_meta(TransferId(tree), number);
     // Also limits the time for which a refused chunk is offered again.
     let idle_timeout = Duration::from_secs(2);
-    let options = SendOptions {
-        meta,
-        ack: Some(AckLevel::Verified),
-        resume: false,
-        idle_timeout,
-        ..SendOptions::new("octopii.packs")
-    };
+    let options = plan_for("octopii.packs").with(|it| {
+        it.set_meta(meta)
+            .set_ack(Some(AckLevel::Verified))
+            .set_resume(false)
+            .set_idle_timeout(idle_timeout)
+    });
     a.transfer.send(b.addr(), &ChunkSource::Memory(chunk.into()), options).await
 }
 
@@ -132,8 +132,7 @@ async fn unrequested_packs_are_refused() {
     assert_eq!(refused(ship(&c, &b, 7, 1, chunk.clone()).await), rejected, "of somebody else");
     assert_eq!(refused(ship(&a, &b, 8, 1, chunk.clone()).await), rejected, "of another tree");
     assert_eq!(refused(ship(&a, &b, 7, 1, vec![0; 32 * MIB + 1]).await), FailureCode::TooLarge);
-    let endless =
-        SendOptions { meta: large_meta(TransferId(7), 1), ..SendOptions::new("octopii.packs") };
+    let endless = plan_for("octopii.packs").with(|it| it.set_meta(large_meta(TransferId(7), 1)));
     let stream = a.transfer.send_stream(b.addr(), std::io::Cursor::new(chunk.clone()), endless);
     assert_eq!(refused(stream.await), FailureCode::TooLarge, "of unknown length");
     // At the end of the transfer, the receiver removes all remaining chunks.
