@@ -3,4 +3,3 @@
 pub use crate::invocation::output::messages::OutputStreams;
 pub use crate::invocation::{InvocationOutcome, run, usage, version, words};
 pub use crate::roles::host::{finish_writes, serve};
-pub use crate::selection::utf16::{SAVE_AS_UTF8, is_utf16};

@@ -5,4 +5,3 @@ pub(super) mod lists;
 mod literals;
 mod pattern;
 pub(super) mod scope;
-pub(super) mod utf16;

@@ -46,8 +46,9 @@ pub struct TransferOptions {
     ///
     /// A chunk from memory counts with its size plus 16 KiB. Files do not count, and one chunk of
     /// any size can always continue. Beyond the limit, the call cancels the transfer to that peer,
-    /// and reports [`ReplicaBehind`](crate::TransferError::ReplicaBehind). A transfer that a call has reported as
-    /// [`Unfinished`](crate::TransferError::Unfinished) is never cancelled to make room.
+    /// and reports [`ReplicaBehind`](crate::TransferError::ReplicaBehind). A transfer that a call
+    /// has reported as [`Unfinished`](crate::TransferError::Unfinished) is never cancelled to make
+    /// room.
     ///
     /// Files fail in the same way if a peer is more than 16 of them behind, and the process comes
     /// close to its limit of open files.

@@ -1,6 +1,8 @@
 //! Reads small files that a user names, and describes the content of wrong ones.
 
-use std::io;
+use std::io::{self, Read};
+
+use encoding_rs_io::DecodeReaderBytesBuilder;
 
 use crate::VfsFile;
 
@@ -95,9 +97,34 @@ pub fn read_text(file: &dyn VfsFile, limit: u64) -> io::Result<String> {
     decode_text(read_whole(file, limit)?)
 }
 
-/// Decodes UTF-8 and removes a byte order mark. Fails with `InvalidData` and a description of any
-/// other content.
-pub fn decode_text(bytes: Vec<u8>) -> io::Result<String> {
+/// Converts text that begins with a byte order mark to UTF-8 without one. Other bytes pass
+/// unchanged, because the names of files need not be UTF-8.
+pub fn text_reader(input: impl Read) -> impl Read {
+    DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input)
+}
+
+/// Like [`text_reader`] for a whole file. Fails for UTF-16 to which a shell has appended a line,
+/// because that line would become other characters.
+pub fn decode_saved(saved: &[u8]) -> io::Result<Vec<u8>> {
+    let is_odd = !saved.len().is_multiple_of(2);
+    let is_mixed = match saved {
+        [0xff, 0xfe, .., b'\n'] => true,
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => is_odd,
+        _ => false,
+    };
+    if is_mixed {
+        let message = "it begins in UTF-16, and ends in another encoding: save it again as UTF-8";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+    let mut bytes = Vec::new();
+    text_reader(saved).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark. Fails with `InvalidData` and a description of
+/// any other content.
+pub fn decode_text(saved: Vec<u8>) -> io::Result<String> {
+    let bytes = decode_saved(&saved)?;
     let wrong = |bytes: &[u8]| {
         let message = format!("it is not UTF-8 text, and seems to be {}", describe(bytes));
         io::Error::new(io::ErrorKind::InvalidData, message)
@@ -105,8 +132,7 @@ pub fn decode_text(bytes: Vec<u8>) -> io::Result<String> {
     if bytes.contains(&0) {
         return Err(wrong(&bytes));
     }
-    let text = String::from_utf8(bytes).map_err(|e| wrong(e.as_bytes()))?;
-    Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
+    String::from_utf8(bytes).map_err(|e| wrong(e.as_bytes()))
 }
 
 pub(crate) fn read_whole(file: &dyn VfsFile, limit: u64) -> io::Result<Vec<u8>> {

@@ -2,7 +2,7 @@
 //! version.
 
 pub use crate::acl::{ACCESS_ACL, acl_with_mode, mode_within_acl};
-pub use crate::content::{ContentKind, classify_content};
+pub use crate::content::{ContentKind, classify_content, decode_saved, text_reader};
 pub use crate::copy::copy_content;
 pub use crate::dir::UNFINISHED_DIR_MODE;
 pub use crate::mounts::{Mount, MountHistory, unmounted_in_fstab};

@@ -18,7 +18,8 @@ pub use octopii_transport::internal::{
     keeps_arriving, pipe, renewal_of, time_on_slow_link,
 };
 pub use octopii_vfs::internal::{
-    ContentKind, check_creatable, classify_content, create_dir_durable, real_path,
+    ContentKind, check_creatable, classify_content, create_dir_durable, decode_saved, real_path,
+    text_reader,
 };
 pub use octopii_vfs::{FileKind, write_file_durable};
 

@@ -8,7 +8,6 @@ use std::path::{Component, Path, PathBuf};
 
 use octopii::internal::{ContentKind, CopyLinks, classify_content};
 use octopii::transfer::{Depth, Exclude, display_path};
-use octopii_rsync::internal::{SAVE_AS_UTF8, is_utf16};
 use octopii_ssh::internal::paths::LinkPolicy;
 
 use super::patterns::read_input;
@@ -108,10 +107,7 @@ fn read_bounded(list: &Path, followed: LinkPolicy) -> Result<Vec<u8>, Failure> {
             "the list is larger than 64 MiB: split it, or use patterns".to_owned(),
         ));
     }
-    if is_utf16(&bytes, true) {
-        return Err(failure(list, SAVE_AS_UTF8.to_owned()));
-    }
-    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).map(<[u8]>::to_vec).unwrap_or(bytes))
+    Ok(bytes)
 }
 
 fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {

@@ -20,8 +20,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 use futures_util::FutureExt;
+use octopii::internal::decode_saved;
 use octopii::transfer::{Exclude, display_path};
-use octopii_rsync::internal::{SAVE_AS_UTF8, is_utf16};
 use octopii_ssh::internal::paths::LinkPolicy;
 use rustix::fs::OFlags;
 
@@ -29,7 +29,6 @@ pub(crate) use self::anchor::{DirectoryEntries, MAX_READ, local_entries};
 pub(super) use self::whole_paths::TransferEnd;
 use crate::args::PatternArg;
 use crate::exit::{Failure, forbid};
-use crate::files::read_limited;
 
 /// Maximum size of a file of patterns, with its comments, in bytes.
 const MAX_FILE: usize = 64 << 10;
@@ -136,7 +135,7 @@ impl FilterPatterns {
     }
 
     fn add(&mut self, line: &str, base: Option<&Path>) -> Result<(), String> {
-        let (negation, pattern) = split_negation(line.trim_start_matches('\u{feff}'));
+        let (negation, pattern) = split_negation(line);
         // In git, `./name` matches nothing.
         let pattern = &pattern[usize::from(pattern.starts_with("./") && base.is_none())..];
         let known = self.all.as_text().len();
@@ -297,6 +296,7 @@ fn lines_of(
         let is_gitignore = path.ends_with(".gitignore") && !is_include;
         let base = if is_gitignore { real_parent(path) } else { None };
         for (line, number) in content.split('\n').zip(1..) {
+            // Joined files have a byte order mark each.
             let line = line.trim_start_matches('\u{feff}');
             let (text, is_include) = match line.split_at_checked(2) {
                 Some((sign @ ("+ " | "- "), text)) if base.is_none() => (text, sign == "+ "),
@@ -349,14 +349,16 @@ fn spellings(path: &Path) -> Vec<PathBuf> {
     path.file_name().map(|name| vec![name.into(), parts.collect()]).unwrap_or_default()
 }
 
-/// Reads a file, a pipe or standard input (`-`). Stops one byte after `limit`.
+/// Reads a file, a pipe or standard input (`-`). A longer result than `limit` is incomplete.
 pub(super) fn read_input(path: &Path, limit: usize, links: LinkPolicy) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    if path == "-" {
-        bytes = read_limited(None, limit)?;
-    } else {
-        links.open_file(path, OFlags::RDONLY)?.take(limit as u64 + 1).read_to_end(&mut bytes)?;
-    }
+    let input: Box<dyn Read> = match path == "-" {
+        true => Box::new(io::stdin()),
+        false => Box::new(links.open_file(path, OFlags::RDONLY)?),
+    };
+    let mut saved = Vec::new();
+    // UTF-16 can take twice the room, and its mark.
+    input.take(2 * limit as u64 + 4).read_to_end(&mut saved)?;
+    let mut bytes = decode_saved(&saved)?;
     // Some programs end lines with a carriage return alone. As one line, the patterns would leave
     // nothing out.
     if !bytes.contains(&b'\n') && !bytes.contains(&0) {
@@ -370,8 +372,7 @@ pub(super) fn read_input(path: &Path, limit: usize, links: LinkPolicy) -> io::Re
 fn read_text(path: &Path, links: LinkPolicy) -> Result<String, String> {
     let bytes = read_input(path, MAX_FILE, links).map_err(|e| e.to_string())?;
     let what = match &bytes[..] {
-        _ if is_utf16(&bytes, false) => return Err(SAVE_AS_UTF8.to_owned()),
-        _ if bytes.contains(&0) => "it seems to be binary data",
+        _ if bytes.contains(&0) => "it seems to be binary data, or UTF-16 without its mark",
         _ if bytes.starts_with(b"-----BEGIN ") => "it seems to be a key or certificate",
         _ if bytes.len() > MAX_FILE => "it is larger than 64 KiB",
         _ => match String::from_utf8(bytes) {

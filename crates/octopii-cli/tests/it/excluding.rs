@@ -57,7 +57,7 @@ fn wrong_files_of_patterns_are_refused() {
     let (home, _receiver, address) = receiving();
     let send = |list| home.run(&["send", "conf", &address, "--exclude-from", list]);
     for (content, reason) in [
-        (&b"\xff\xfe*\0.\0"[..], "UTF-16"),
+        (&b"*\0.\0"[..], "UTF-16"),
         (b"-----BEGIN PRIVATE KEY-----\n", "a key or certificate"),
         (b"caf\xe9\n", "not UTF-8"),
         (b"*.key\n[a\n", "line 2: a pattern to exclude has `[` without `]`"),

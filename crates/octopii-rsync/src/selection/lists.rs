@@ -6,17 +6,21 @@ use std::fmt;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use octopii_vfs::internal::decode_saved;
 use octopii_vfs::{RealVfs, read_file};
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
-use super::utf16::{SAVE_AS_UTF8, is_blank, is_utf16};
 use crate::change::{Change, ChangeCallback};
 use crate::links;
 use crate::options::Options;
 
 /// Maximum size of all lists and rule files of a run, in bytes.
 pub(crate) const MAX_LISTS: usize = 128 << 20;
+
+/// Describes a file whose lines rsync would cut off, after its name.
+const HAS_NUL: &str = "the file has NUL characters, as in UTF-16: save it as UTF-8, or add --from0 \
+    if they separate its lines";
 
 /// Maximum size of a rule file in a directory, in bytes.
 const MAX_RULES: u64 = 4 << 20;
@@ -26,8 +30,8 @@ const MAX_WARNINGS: usize = 1024;
 
 /// Reads the rule files that directories have.
 ///
-/// One in UTF-16 causes only a warning. Such a `.gitignore` can lie anywhere in a backup, which
-/// rsync completes.
+/// They are not decoded, because neither rsync nor git does that. A `.gitignore` in UTF-16 would
+/// otherwise keep tracked files out of a backup.
 #[derive(Default)]
 pub(crate) struct RuleFiles {
     report: Option<ChangeCallback>,
@@ -56,11 +60,9 @@ impl Options {
                      transfer into several commands",
                 ));
             }
-            if is_utf16(&content, self.from0) {
-                if !is_blank(&content) {
-                    return Err(io::Error::other(SAVE_AS_UTF8));
-                }
-                content.clear();
+            let content = decode_saved(&content)?;
+            if content.contains(&0) && !self.from0 {
+                return Err(io::Error::other(HAS_NUL));
             }
             lists.insert(name.to_owned(), content);
         }
@@ -91,7 +93,7 @@ impl RuleFiles {
             return Ok(Vec::new());
         }
         let content = read_file(&RealVfs, path, MAX_RULES)?;
-        if is_utf16(&content, self.from0) && !is_blank(&content) {
+        if content.contains(&0) && !self.from0 {
             self.warn(path);
         }
         Ok(content)
@@ -104,7 +106,7 @@ impl RuleFiles {
             && warned.insert(path.to_owned())
         {
             report(Change::Warning(format!(
-                "the rules in {path:?} match nothing, because {SAVE_AS_UTF8}"
+                "the rules in {path:?} match nothing, because {HAS_NUL}"
             )));
         }
     }

@@ -69,7 +69,7 @@ fn relayed(peers: &[Node]) -> usize {
 async fn compressed_chunk_is_uploaded_once_and_stays_compressed() {
     let (a, peers) = (Node::new(1), [2, 3, 4, 5].map(|id| peer(id, None)));
     let data = text(8 * BLOCK + 5);
-    let uploaded = distribute(&a, &peers, &data, options(Some(3)).into()).await;
+    let uploaded = distribute(&a, &peers, &data, options(Some(3))).await;
     assert!(uploaded < data.len() / 3, "{uploaded}");
     let relayed = relayed(&peers);
     assert!((2 * uploaded..4 * uploaded).contains(&relayed), "{relayed} for {uploaded}");
@@ -149,7 +149,7 @@ async fn peers_with_the_same_version_share_one_difference() {
     for (compress, most) in [(None, 12 * CHANGE), (Some(TransferPlan::COMPRESS_AUTO), 8 * CHANGE)] {
         let new = [b"moved", &changed(&old, &text(BLOCK))[..]].concat();
         let peers = [2, 3, 4, 5].map(|id| peer(id, Some(&old)));
-        let uploaded = distribute(&Node::new(1), &peers, &new, options(compress).into()).await;
+        let uploaded = distribute(&Node::new(1), &peers, &new, options(compress)).await;
         assert!(uploaded < most, "{compress:?}: {uploaded}");
         assert!(relayed(&peers) < 4 * most, "{compress:?}: {}", relayed(&peers));
     }
@@ -207,7 +207,7 @@ async fn versions_that_look_equal_get_a_difference_each() {
         let file = fs::File::options().write(true).open(peer.inbox().join("f")).unwrap();
         file.set_modified(std::time::UNIX_EPOCH).unwrap();
     }
-    let uploaded = distribute(&Node::new(1), &peers, &new, options(None).into()).await;
+    let uploaded = distribute(&Node::new(1), &peers, &new, options(None)).await;
     assert!((BLOCK / 4..3 * BLOCK).contains(&uploaded), "{uploaded}");
 }
 

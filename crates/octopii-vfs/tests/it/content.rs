@@ -27,9 +27,11 @@ fn pipes_and_devices_are_read_up_to_the_limit() {
 #[test]
 fn wrong_content_is_described() {
     assert_eq!(decode_text("\u{feff}a = 1".into()).unwrap(), "a = 1");
+    assert_eq!(decode_text(b"\xff\xfea\0".into()).unwrap(), "a");
     for (content, expected) in [
         (&b"\x1f\x8b\x08\0"[..], "gzip"),
-        (b"\xff\xfea\0", "UTF-16"),
+        (b"\xff\xfea\0secret/\n", "ends in another encoding"),
+        (b"\xfe\xff\0asecrets/\n", "ends in another encoding"),
         (b"caf\xe9 = 1", "other than UTF-8"),
         (b"a\0b", "binary data"),
     ] {

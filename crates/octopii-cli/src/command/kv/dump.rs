@@ -5,11 +5,11 @@
 //! in memory.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read};
 
 use data_encoding::{BASE64, HEXLOWER_PERMISSIVE};
+use octopii::internal::text_reader;
 use octopii::raft::KvStore;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
@@ -73,23 +73,13 @@ type KeyValueSink<'a> = &'a mut dyn FnMut(Vec<u8>, Vec<u8>) -> Result<(), String
 
 /// Passes each key without a lease to `sink`, and returns the number of the others. After an error,
 /// use none of the keys.
-pub(super) fn read(mut input: impl Read, sink: KeyValueSink<'_>) -> Result<u64, DumpError> {
-    let mut start = Vec::new();
+pub(super) fn read(input: impl Read, sink: KeyValueSink<'_>) -> Result<u64, DumpError> {
     let left = &Cell::new(MAX_TEXT);
-    input.by_ref().take(3).read_to_end(&mut start).map_err(DumpError::Read)?;
-    let (mark, utf16): (_, Option<ByteOrder>) = match start[..] {
-        [0xef, 0xbb, 0xbf] => (3, None),
-        [0xff, 0xfe, ..] | [_, 0, ..] => {
-            (if start[1] == 0 { 0 } else { 2 }, Some(u16::from_le_bytes))
-        }
-        [0xfe, 0xff, ..] | [0, ..] => (if start[0] == 0 { 0 } else { 2 }, Some(u16::from_be_bytes)),
-        _ => (0, None),
-    };
-    let mut input = BufReader::new(start[mark..].chain(input));
+    let mut input = BufReader::new(text_reader(input));
     if input.fill_buf().map_err(DumpError::Read)?.is_empty() {
         return Err(DumpError::Empty);
     }
-    let text = Utf8Reader { input, utf16, ready: VecDeque::new(), left };
+    let text = LimitedReader { input, left };
     let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
     let mut keys =
         DumpVisitor { sink, left, is_in_etcd: false, leased: 0, has_values: None, scope: None };
@@ -245,34 +235,16 @@ impl<'de> Visitor<'de> for &mut DumpVisitor<'_> {
     }
 }
 
-type ByteOrder = fn([u8; 2]) -> u16;
-
-/// The input as UTF-8. PowerShell and Notepad write UTF-16.
-struct Utf8Reader<'a, R> {
+/// Fails when one key takes too much of the input.
+struct LimitedReader<'a, R> {
     input: R,
-    utf16: Option<ByteOrder>,
-    /// The rest of a converted character.
-    ready: VecDeque<u8>,
     /// Bytes that the current key can still take.
     left: &'a Cell<usize>,
 }
 
-impl<R: BufRead> Read for Utf8Reader<'_, R> {
+impl<R: Read> Read for LimitedReader<'_, R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if let Some(order) = self.utf16
-            && self.ready.is_empty()
-            && !self.input.fill_buf()?.is_empty()
-        {
-            let mut pair = [0; 2];
-            let units =
-                std::iter::from_fn(|| self.input.read_exact(&mut pair).ok().map(|()| order(pair)));
-            let next = char::decode_utf16(units).next().and_then(Result::ok);
-            let next =
-                next.ok_or_else(|| io::Error::other("the UTF-16 text is damaged or cut off"))?;
-            self.ready.extend(next.encode_utf8(&mut [0; 4]).as_bytes());
-        }
-        let len =
-            if self.utf16.is_some() { self.ready.read(out)? } else { self.input.read(out)? };
+        let len = self.input.read(out)?;
         let left = self.left.get().checked_sub(len);
         self.left.set(left.ok_or_else(|| io::Error::other("a value exceeds 8 MiB"))?);
         Ok(len)
@@ -314,8 +286,9 @@ mod tests {
             for text in
                 [text.trim_end(), &format!("\u{feff}\r\n{}", text.replace('\n', "\r\n \r\n"))]
             {
+                let marked = format!("\u{feff}{}", text.trim_start_matches('\u{feff}'));
                 let utf16 =
-                    |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
+                    |order: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(order).collect();
                 for file in
                     [text.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]
                 {
@@ -338,7 +311,8 @@ mod tests {
     #[test]
     fn every_cut_within_a_line_is_refused() {
         for text in [EXPORT, ETCD] {
-            let utf16: Vec<_> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let utf16: Vec<_> =
+                format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
             for (file, ends) in [
                 (text.as_bytes(), [&b"\"}"[..], b"\n", b"3}"]),
                 (&utf16, [b"\"\0}\0", b"\n\0", b"3\0}\0"]),
@@ -385,10 +359,7 @@ mod tests {
     #[test]
     fn endless_value_is_not_read_to_its_end() {
         let (input, left) = (BufReader::new(io::repeat(b'a')), &Cell::new(100));
-        let error = io::copy(
-            &mut Utf8Reader { input, utf16: None, ready: VecDeque::new(), left },
-            &mut io::sink(),
-        );
+        let error = io::copy(&mut LimitedReader { input, left }, &mut io::sink());
         assert!(error.unwrap_err().to_string().contains("exceeds 8 MiB"));
     }
 

@@ -234,40 +234,40 @@ fn a_refusal_of_the_only_source_names_it() {
 }
 
 #[test]
-fn lists_and_rule_files_in_utf16_are_named() {
-    let scene = Scene::new(&["web1"]);
-    scene.put("hosts/web1/site/index.html", "");
-    let encode =
+fn lists_and_patterns_mean_the_same_however_they_were_saved() {
+    let scene = Scene::empty(&["web1"]);
+    for path in ["site/a.html", "site/ü.key", "hosts/web1/site/a.html", "hosts/web1/site/ü.key"] {
+        scene.put(path, "");
+    }
+    let utf16 =
         |text: &str, order: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(order));
-    let contents = [
-        encode("\u{feff}index.html\r\n", u16::to_le_bytes),
-        encode("\u{feff}index.html\r\n", u16::to_be_bytes),
-        encode("index.html\n", u16::to_le_bytes),
-        encode("./index.html", u16::to_be_bytes),
+    let text = "\u{feff}ü.key\r\n";
+    let contents = [text.into(), utf16(text, u16::to_le_bytes), utf16(text, u16::to_be_bytes)];
+    let commands = [
+        ("send site web1:in/", "hosts/web1/in/site"),
+        ("get web1:site in/", "in/site"),
+        ("rsync -r site/ copy/", "copy"),
     ];
-    let commands =
-        ["send site web1:in", "get web1:site in", "rsync -r site/ in", "rsync -r0 site/ in"];
-    let inputs = pairs(&contents.each_ref(), &["list", "-"]);
-    for (content, name) in inputs {
+    for (content, name) in pairs(&contents.each_ref(), &["list", "-"]) {
         scene.put("list", content);
-        for command in commands {
-            for option in ["--files-from", "--exclude-from", "--include-from"] {
+        for (command, copy) in commands {
+            for (option, expected) in [("--files-from", "ü.key"), ("--exclude-from", "a.html")] {
                 let mut command = scene.command(&words(&format!("{command} {option}={name}")));
-                let output =
-                    command.stdin(fs::File::open(scene.path("list")).unwrap()).output().unwrap();
-                assert!(
-                    !output.status.success() && stderr(&output).contains("UTF-16"),
-                    "{command:?}: {output:?}"
-                );
+                command.stdin(fs::File::open(scene.path("list")).unwrap());
+                succeeded(&command.output().unwrap());
+                assert_eq!(scene.names(copy), expected, "{command:?}");
+                fs::remove_dir_all(scene.path(copy)).unwrap();
             }
         }
-        assert!(stderr(&scene.line("rsync -r site/ in --filter=._list")).contains("UTF-16"));
     }
-    assert!(scene.logins("web1").is_empty() && !scene.path("in").exists());
 
-    // These have always worked.
-    scene.put("list", encode("\u{feff}\r\n", u16::to_le_bytes));
-    succeeded(&scene.line("rsync -r site/ in --exclude-from=list"));
+    // Without the mark, the patterns would leave nothing out.
+    scene.put("list", utf16("ü.key\n", u16::to_le_bytes));
+    for (command, _) in commands {
+        let output = scene.line(&format!("{command} --exclude-from=list"));
+        assert!(!output.status.success() && stderr(&output).contains("UTF-16"), "{output:?}");
+    }
+
     scene.put("hosts/web1/short/a", "");
     scene.put("hosts/web1/short/b", "");
     scene.put("list", "a\0b\0");
