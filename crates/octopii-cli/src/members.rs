@@ -41,7 +41,7 @@ impl ClusterStatus {
     }
 
     /// Lets the members judge their cluster, and returns the reports of the nodes that have
-    /// answered. Nodes of earlier releases have none.
+    /// answered.
     pub(crate) async fn judge(&self, client: &Client) -> (Verdict, Vec<Report>) {
         let reports = self.reports(client).await;
         // Without a survey, the verdict misses some faults. That suffices for a warning.
@@ -59,7 +59,7 @@ impl ClusterStatus {
     }
 
     /// Lets one member survey the others: if possible one of those that are `committing`, and the
-    /// leader. Returns `None` if all that answer run an earlier release.
+    /// leader. Returns `None` if no member is running.
     pub(crate) async fn survey(
         &self,
         client: &Client,
@@ -73,7 +73,6 @@ impl ClusterStatus {
         for (addr, _) in nodes {
             match client.survey_at(addr).await {
                 Ok(survey) => return Ok(Some(survey)),
-                Err(status) if status.code == Code::Unimplemented => {}
                 Err(status) => outcome = Err(status),
             }
         }

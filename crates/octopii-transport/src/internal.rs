@@ -17,3 +17,7 @@ pub use crate::socket::pipe;
 pub use crate::socket::tcp::HEAD_START;
 pub use crate::socket::tunnels::{DatagramPath, ProbeSize, ProbeToken, SentTotals, UdpProbe};
 pub use crate::work_class::{PerClass, WorkClass};
+
+/// The end of an error about a peer that lacks a part of a protocol.
+pub const RUNS_OLDER_VERSION: &str =
+    "runs an older version of Octopii: upgrade it, to 0.1.6 first if it is older than that";

@@ -14,18 +14,17 @@ use crate::service::{self, commands, health, renewals, streams};
 /// for ever.
 pub(crate) fn class_of(method: &str) -> WorkClass {
     match method {
-        service::PROPOSE | service::PROPOSE_NUMBERED | service::QUERY => WorkClass::Store,
+        service::PROPOSE_NUMBERED | service::QUERY => WorkClass::Store,
         commands::PROPOSE_AFTER | commands::PROPOSE_TYPED => WorkClass::Store,
         commands::POSITION | commands::AGREED_TYPES => WorkClass::Store,
 
-        pull::PULL | pull::PULL_CHANGING | message::FETCH | message::LIST => WorkClass::Fetch,
+        pull::PULL | pull::PULL_CHANGING | message::LIST => WorkClass::Fetch,
         streams::LIST | streams::LIST_FIRST => WorkClass::Fetch,
         streams::BACKUP | streams::BACKUP_DOUBTFUL | protocol::ARCHIVE => WorkClass::Fetch,
 
         protocol::EXAMINE | protocol::UPDATE | protocol::WORK | protocol::ROOM => {
             WorkClass::Release
         }
-        protocol::VIEW | protocol::READ | protocol::CHANGE => WorkClass::Release,
 
         renewals::RENEW => WorkClass::Renewal,
 

@@ -17,8 +17,8 @@
 //! ```
 
 // `local` has the versions on one disk, and `exchange` moves them between machines. Neither knows
-// consensus. `protocol` and `requests` connect a client with the `replicator` of a member, and
-// `compat` does so across versions. The other modules are the API. The records are in
+// consensus. `protocol` and `requests` connect a client with the `replicator` of a member.
+// The other modules are the API. The records are in
 // `kv/releases` of `octopii-raft`.
 //
 // The *head* of a record is the version that followers switch to, and a *staged* one is only
@@ -26,7 +26,6 @@
 // ends a rollout. `follow/run.rs` has the steps of a switch.
 
 pub(crate) mod backup;
-mod compat;
 mod copies;
 mod delay;
 pub(crate) mod direct;

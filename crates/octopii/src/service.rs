@@ -32,9 +32,7 @@ use self::builtins::BuiltinRouter;
 
 /// Method that returns its request. Use it to check a connection or to measure the round trip.
 pub const ECHO: &str = "octopii.echo";
-pub(crate) const PROPOSE: &str = "octopii.propose";
-/// Like [`PROPOSE`], for a command that a client has numbered. The client may send it to several
-/// nodes.
+/// Proposes a command that a client has numbered. The client may send it to several nodes.
 pub(crate) const PROPOSE_NUMBERED: &str = "octopii.propose_numbered";
 pub(crate) const QUERY: &str = "octopii.query";
 /// Returns nothing, as soon as a quorum has confirmed that the state of the node is current.
@@ -230,12 +228,6 @@ fn register_requests(router: &mut BuiltinRouter, consensus: &Consensus) {
             }
         });
     };
-    register_raw(PROPOSE, Right::Write, |caller, command| {
-        Box::pin(async move {
-            let reply = caller.consensus.propose(caller.command(command).await?).await;
-            caller.reply(reply.map_err(change_status)?)
-        })
-    });
     register_raw(PROPOSE_NUMBERED, Right::Write, |caller, command| {
         Box::pin(async move {
             let reply = caller.consensus.propose_numbered(caller.numbered(command).await?).await;

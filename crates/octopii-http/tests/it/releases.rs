@@ -175,7 +175,7 @@ async fn an_uncommitted_version_is_not_served() {
     );
     options.encoding = Encoding::Json;
     let pending: u64 =
-        client.rpc().call(addr, "octopii.change_release", &begin, options.clone()).await.unwrap();
+        client.rpc().call(addr, "octopii.update_release", &begin, options.clone()).await.unwrap();
     fs::rename(place(&cluster, 0, first), place(&cluster, 0, pending)).unwrap();
     let upload = json!(["site", pending, "Upload"]);
     let mut steps = client

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all, join3};
 use octopii_macros::compile_once;
-use octopii_rpc::{Code, Status};
+use octopii_rpc::Status;
 use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
@@ -71,7 +71,7 @@ pub(crate) struct MemberView {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct ProbeResult {
     supports: u32,
-    /// Last entry that the member has applied. A member of 0.1.0 does not tell.
+    /// Last entry that the member has applied.
     applied: Option<u64>,
 }
 
@@ -86,9 +86,6 @@ struct ReplicationView {
 /// The answer of a member to the request for its view.
 enum SurveyAnswer {
     View(MemberView),
-    /// The member runs a release without views. Its links count as working, unless the other end
-    /// finds them broken.
-    OlderRelease,
     Missing,
 }
 
@@ -131,8 +128,7 @@ pub(super) async fn collect(
     let (own, answers) = join(view(local, network), join_all(asking)).await;
     let mut answers = BTreeMap::from_iter(answers);
     answers.insert(local.node_id, SurveyAnswer::View(own?));
-    let leader = local.leader().map(|(id, _)| id);
-    Ok(summarize(membership.get_joint_config().clone(), &answers, committed, leader))
+    Ok(summarize(membership.get_joint_config().clone(), &answers, committed))
 }
 
 async fn ask_for_view(network: &MemberNetwork, id: NodeId, member: &Member) -> SurveyAnswer {
@@ -142,7 +138,6 @@ async fn ask_for_view(network: &MemberNetwork, id: NodeId, member: &Member) -> S
     }
     match network.call(id, member, message::VIEW, (), 2 * network.check_time()).await {
         Ok(view) => SurveyAnswer::View(view),
-        Err(status) if status.code == Code::Unimplemented => SurveyAnswer::OlderRelease,
         Err(status) => {
             tracing::debug!("node {id} has not reported its view of the cluster: {status}");
             SurveyAnswer::Missing
@@ -156,7 +151,6 @@ fn summarize(
     voters: Vec<BTreeSet<NodeId>>,
     answers: &BTreeMap<NodeId, SurveyAnswer>,
     committed: u64,
-    leader: Option<NodeId>,
 ) -> Survey {
     let mut survey = Survey::default();
     let mut standing = MemberHealth { voters, ..MemberHealth::default() };
@@ -175,16 +169,12 @@ fn summarize(
             standing.running.insert(to);
             survey.supports.insert(to, contact.supports);
             survey.dialled.extend((to != from).then_some(to));
-            // This also finds a lag that the leader does not report, because it runs an older
-            // release.
             if contact.applied.is_some_and(|applied| applied.saturating_add(MAX_LAG) < committed) {
                 standing.behind.insert(to);
             }
         }
     }
-    let has_older_leader =
-        matches!(leader.and_then(|id| answers.get(&id)), Some(SurveyAnswer::OlderRelease));
-    standing.is_lag_unknown = leaders.is_empty() && !has_older_leader;
+    standing.is_lag_unknown = leaders.is_empty();
     // A deposed leader may not know it yet.
     if let Some(replication) = leaders.into_iter().max_by_key(|replication| replication.term) {
         standing.behind.extend(&replication.behind);
@@ -317,15 +307,8 @@ async fn call(
     )
     .await;
     vote?;
-    match reply {
-        Ok(reply) => {
-            Ok(ProbeResult { supports: reply.support.number, applied: reply.applied.or(Some(0)) })
-        }
-        Err(status) if status.code == Code::Unimplemented => {
-            Ok(ProbeResult { supports: version::FIRST, applied: None })
-        }
-        Err(status) => Err(status),
-    }
+    let VersionReply { support, applied } = reply?;
+    Ok(ProbeResult { supports: support.number, applied: applied.or(Some(0)) })
 }
 
 #[cfg(test)]
@@ -343,22 +326,13 @@ mod tests {
     }
 
     fn standing(answers: [SurveyAnswer; 3]) -> MemberHealth {
-        summarize(vec![[1, 2, 3].into()], &(1..).zip(answers).collect(), 500, Some(2)).standing
-    }
-
-    #[test]
-    fn members_of_an_older_release_count_unless_they_lag() {
-        let beside_older = |applied| {
-            standing([seeing(applied), SurveyAnswer::OlderRelease, SurveyAnswer::OlderRelease])
-        };
-        assert_eq!(beside_older([Some(500); 3]).may_fail(), Some(1));
-        assert_eq!(beside_older([Some(500), Some(450), Some(20)]).behind, [3].into());
+        summarize(vec![[1, 2, 3].into()], &(1..).zip(answers).collect(), 500).standing
     }
 
     #[test]
     fn nobody_is_spare_without_the_view_of_a_leader() {
         let electing =
-            standing([seeing([Some(500); 3]), seeing([Some(500); 3]), SurveyAnswer::OlderRelease]);
+            standing([seeing([Some(500); 3]), seeing([Some(500); 3]), seeing([Some(500); 3])]);
         assert_eq!(electing.may_fail(), Some(0));
         assert!(!electing.may_stop(2));
     }

@@ -11,6 +11,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, Stream, StreamExt};
 use octopii_rpc::{Client, Code, Status};
 use octopii_transfer::Transfer;
+use octopii_transport::internal::RUNS_OLDER_VERSION;
 use octopii_transport::{Connection, Endpoint, EventKind, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{
@@ -316,7 +317,12 @@ impl MemberNetwork {
         let connection = self.connect(to, member, end).await?;
         let left = end.saturating_duration_since(Instant::now());
         let client = if method == message::PROPOSE { &self.write_client } else { &self.client };
-        client.call_on(&connection, method, body, left).await
+        client.call_on(&connection, method, body, left).await.map_err(|mut status| {
+            if status.code == Code::Unimplemented {
+                status.message += &format!("; node {to} {RUNS_OLDER_VERSION}");
+            }
+            status
+        })
     }
 
     pub(crate) async fn connect(

@@ -9,12 +9,18 @@ use octopii_transport::Endpoint;
 
 use crate::cluster::{Cluster, Node, form};
 
-/// Starts a node that knows only the first request of 0.1.0. It answers all others with
-/// `Unimplemented`.
+/// The receiver of a request, and the incarnations of both sides.
+type Header = (u64, u64, u64);
+
+/// Starts a node that supports only cluster version 2, and stores no entries.
 async fn older_node(cluster: &mut Cluster, id: u64) -> (Endpoint, Server) {
     let (endpoint, mut router) = (cluster.bind(id).await, Router::new());
     router.register("raft.hello", move |_: Context, _: u64| async move {
         Ok((id, 7u64, true, false, None::<bool>))
+    });
+    router.register("raft.machine", |_: Context, _: Header| async { Ok("unknown".to_owned()) });
+    router.register("raft.version", |_: Context, _: Header| async {
+        Ok((2u32, Vec::<u8>::new(), None::<u64>))
     });
     let server =
         Server::spawn(&endpoint, StreamKind::Raft, router, ServerOptions::default()).unwrap();

@@ -142,11 +142,7 @@ impl Client {
 
     async fn ask_rights(&self, method: &str) -> Result<BTreeMap<String, Rights>, Status> {
         let texts: BTreeMap<String, String> =
-            match self.ask_typed(method, &(), RetryRule::ReadOnly).await {
-                // A node of an earlier release issues no such certificates.
-                Err(status) if status.code == Code::Unimplemented => BTreeMap::new(),
-                answer => answer?,
-            };
+            self.ask_typed(method, &(), RetryRule::ReadOnly).await?;
         let parsed: Result<_, IdentityError> =
             texts.into_iter().map(|(hash, text)| Ok((hash, text.parse()?))).collect();
         parsed.map_err(|e| Status::new(Code::DataLoss, e.to_string()))

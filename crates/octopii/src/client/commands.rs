@@ -9,9 +9,9 @@ use tokio::time::Instant;
 
 use super::Client;
 use super::failover::RetryRule;
+use crate::service::PROPOSE_NUMBERED;
 use crate::service::commands::{APPLIED, POSITION, PROPOSE_AFTER, REJECTED};
 use crate::service::commands::{NO_POSITION, PROPOSE_TYPED};
-use crate::service::{PROPOSE, PROPOSE_NUMBERED};
 
 /// Longest wait of a command for those that began before an abandoned one. Their callers may have
 /// stopped polling them.
@@ -27,7 +27,7 @@ const POSITION_SEARCH: Duration = Duration::from_secs(2);
 /// An entry that was committed before the next commands.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CommittedPosition {
-    /// `None` if the cluster has a member of an earlier release.
+    /// `None` if the cluster has not reached version 4 yet.
     index: Option<u64>,
     expires: Instant,
 }
@@ -72,10 +72,6 @@ impl Client {
             .await;
         }
         let answer = match answer {
-            // A node of an earlier release lacks this method, so it has not proposed the command.
-            Err(status) if status.code == Code::Unimplemented && kind == CommandKind::Bytes => {
-                self.ask(PROPOSE, command, RetryRule::OnlyIfNotExecuted).await
-            }
             Err(status) if status.code == Code::Aborted => {
                 Err(Status::new(Code::Unavailable, status.message).nested())
             }
@@ -155,15 +151,8 @@ impl Client {
     }
 
     async fn ask_position(&self, end: Instant, is_confirmed: bool) -> Result<Option<u64>, Status> {
-        match self
-            .ask_until(end, POSITION, Bincode::encode(&is_confirmed)?.into(), RetryRule::ReadOnly)
-            .await
-        {
-            // A node of an earlier release lacks this method.
-            Err(status) if status.code == Code::Unimplemented => Ok(None),
-            answer => {
-                Bincode::decode(&answer?).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
-            }
-        }
+        let request = Bincode::encode(&is_confirmed)?.into();
+        let answer = self.ask_until(end, POSITION, request, RetryRule::ReadOnly).await?;
+        Bincode::decode(&answer).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 }

@@ -7,6 +7,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use octopii_rpc::{Advice, Code, Status};
 use octopii_transport::Connection;
+use octopii_transport::internal::RUNS_OLDER_VERSION;
 use tokio::time::Instant;
 
 use super::Client;
@@ -14,8 +15,8 @@ use super::member_connections::MemberConnections;
 use crate::certificates::issuing::ADMINISTRATION;
 use crate::certificates::revocation::REVOKE;
 use crate::released_text::names_quorum;
+use crate::service::QUORUM;
 use crate::service::commands::{AGREED_TYPES, PROPOSE_TYPED};
-use crate::service::{ECHO, QUORUM};
 
 /// Condition for sending a request to the next node when a node has not answered.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -63,13 +64,7 @@ impl Client {
     /// Moves a member that reaches a quorum to the front, for a request that only one node may
     /// receive.
     pub(super) async fn find_quorum(&self, end: Instant) -> Result<(), Status> {
-        match self.ask_until(end, QUORUM, Bytes::new(), RetryRule::ReadOnly).await {
-            // A node of an earlier release lacks this method.
-            Err(status) if status.code == Code::Unimplemented => {
-                self.ask_until(end, ECHO, Bytes::new(), RetryRule::ReadOnly).await.map(drop)
-            }
-            answered => answered.map(drop),
-        }
+        self.ask_until(end, QUORUM, Bytes::new(), RetryRule::ReadOnly).await.map(drop)
     }
 
     pub(crate) async fn ask_until(
@@ -156,6 +151,7 @@ impl Client {
     ) -> Result<Bytes, Status> {
         let left = || end.saturating_duration_since(self.executor().now());
         let first = self.rpc.call_on(connection, method, body.clone(), left()).await;
+        let first = first.map_err(explain_missing_method);
         let Err(status) = &first else { return first };
         let is_harmless = rule == RetryRule::ReadOnly || status.code == Code::Unavailable;
         let may_repeat = is_harmless || rule != RetryRule::OnlyIfNotExecuted;
@@ -217,13 +213,9 @@ impl Client {
         }
     }
 
-    /// Returns whether a node reaches a quorum. For a node of an earlier release, returns whether
-    /// it responds.
+    /// Returns whether a node reaches a quorum.
     async fn has_quorum(&self, node: &Connection) -> bool {
-        let mut answer = self.rpc.call_on(node, QUORUM, Bytes::new(), ASK_NEXT).await;
-        if answer.as_ref().is_err_and(|status| status.code == Code::Unimplemented) {
-            answer = self.rpc.call_on(node, ECHO, Bytes::new(), ASK_NEXT).await;
-        }
+        let answer = self.rpc.call_on(node, QUORUM, Bytes::new(), ASK_NEXT).await;
         !answer.is_err_and(|status| {
             status.code == Code::Unavailable || status.code.is_outcome_unknown()
         })
@@ -233,6 +225,13 @@ impl Client {
 /// Returns whether a request has timed out, and its error does not name a missing quorum yet.
 fn is_late_without_cause(status: &Status) -> bool {
     status.code == Code::DeadlineExceeded && !names_quorum(&status.message)
+}
+
+fn explain_missing_method(mut status: Status) -> Status {
+    if status.code == Code::Unimplemented {
+        status.message += &format!("; perhaps the node has no consensus, or {RUNS_OLDER_VERSION}");
+    }
+    status
 }
 
 #[cfg(test)]

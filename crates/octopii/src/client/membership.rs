@@ -83,17 +83,7 @@ impl Client {
         let body = Bincode::encode(&(id, successor))?.into();
         let end = self.executor().deadline(self.timeout);
         let rule = IfUnconfirmed::Retry;
-        match self.ask_until_caught_up(end, FORCE_REMOVAL, body, successor, rule).await {
-            // A node of an earlier release can only ask for the ordinary change.
-            Err(status) if status.code == Code::Unimplemented => {}
-            answer => return answer,
-        }
-        let change = match successor {
-            Some(new) => MembershipChange::Replace { old: id, new },
-            None => MembershipChange::Remove { id },
-        };
-        self.ask_until_caught_up(end, MEMBER, Bincode::encode(&change)?.into(), successor, rule)
-            .await
+        self.ask_until_caught_up(end, FORCE_REMOVAL, body, successor, rule).await
     }
 
     /// Repeats a change while it is refused only because the `learner` or another member is
@@ -162,13 +152,9 @@ impl Client {
     }
 
     async fn has_stored_log(&self, id: NodeId, end: Instant) -> bool {
-        match self.survey_until(end).await {
-            Ok(Survey { standing, .. }) => {
-                standing.running.contains(&id) && !standing.behind.contains(&id)
-            }
-            // A node of an earlier release does not report the progress, so retry the change.
-            Err(status) => status.code == Code::Unimplemented,
-        }
+        self.survey_until(end).await.is_ok_and(|Survey { standing, .. }| {
+            standing.running.contains(&id) && !standing.behind.contains(&id)
+        })
     }
 
     async fn survey_until(&self, end: Instant) -> Result<Survey, Status> {

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use octopii_raft::{KeyRange, KvReply};
-use octopii_rpc::{Code, Status};
+use octopii_rpc::Status;
 use tokio::time::Instant;
 
 use super::Client;
@@ -25,13 +25,8 @@ impl Client {
     pub(crate) async fn check_store(&self) -> Result<Instant, Status> {
         let end = self.executor().deadline(self.timeout);
         if !self.has_store.load(Ordering::Relaxed) {
-            match Box::pin(self.ask_until(end, CHECK_STORE, Bytes::new(), RetryRule::ReadOnly))
-                .await
-            {
-                // A node of an earlier release cannot tell.
-                Err(status) if status.code != Code::Unimplemented => return Err(status),
-                _ => self.has_store.store(true, Ordering::Relaxed),
-            }
+            Box::pin(self.ask_until(end, CHECK_STORE, Bytes::new(), RetryRule::ReadOnly)).await?;
+            self.has_store.store(true, Ordering::Relaxed);
         }
         Ok(end)
     }
@@ -43,11 +38,7 @@ impl Client {
     }
 
     async fn ask_to_renew(&self, leases: &[u64]) -> Result<Vec<bool>, Status> {
-        match self.ask_typed(RENEW, &leases, RetryRule::ReadOnly).await {
-            // A node of an earlier release lacks this method.
-            Err(status) if status.code == Code::Unimplemented => Ok(vec![false; leases.len()]),
-            renewed => renewed,
-        }
+        self.ask_typed(RENEW, &leases, RetryRule::ReadOnly).await
     }
 
     pub(crate) async fn watch_keys(&self, keys: &KeyRange, from: u64) -> Result<KvReply, Status> {

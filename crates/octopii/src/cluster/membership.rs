@@ -214,27 +214,14 @@ impl OctopiiNode {
 impl Client {
     /// Checks that the cluster accepts writes through this node. The cluster commits an entry that
     /// changes nothing.
-    ///
-    /// A node of version 0.1.0 can only check that a majority confirms its leader.
     pub async fn check_commit_at(&self, node: impl Into<Address>) -> Result<(), Status> {
-        let node = node.into();
-        match self.ask_one(&node, CHECK_COMMIT, Bytes::new()).await {
-            Err(status) if status.code == Code::Unimplemented => {
-                match self.query_at(node, Bytes::new()).await {
-                    // The state machine sees a query, and can reject it, only after the
-                    // confirmation.
-                    Err(status) if status.code != Code::FailedPrecondition => Err(status),
-                    _ => Ok(()),
-                }
-            }
-            checked => checked.map(drop),
-        }
+        self.ask_one(&node.into(), CHECK_COMMIT, Bytes::new()).await.map(drop)
     }
 
     /// Returns the incarnation of every member, according to this node. Two nodes belong to the
     /// same cluster if they have a member with the same id and incarnation.
     ///
-    /// A node without consensus, or of version 0.1.0, answers with [`Code::Unimplemented`].
+    /// A node without consensus answers with [`Code::Unimplemented`](crate::Code::Unimplemented).
     pub async fn incarnations_of(
         &self,
         node: impl Into<Address>,

@@ -6,10 +6,10 @@ use std::time::Duration;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{FailureCode, Refusal, TransferError};
 use octopii_transport::ConnectError;
+use octopii_transport::internal::RUNS_OLDER_VERSION;
 
 use super::message::refusal_of;
 use super::request::Fetched;
-use crate::released_text::quotes_escaped_name;
 
 /// Error of [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) and of listing shared files. A file
 /// then does not exist under its final name.
@@ -84,15 +84,6 @@ impl FetchError {
         )
     }
 
-    /// Returns the error for an option that a peer of version 0.1.0 does not have.
-    pub(super) fn unsupported(peer: SocketAddr, option: &str) -> Self {
-        let message = format!(
-            "this peer's Octopii version does not support the option `{option}`: update Octopii \
-             there, or fetch without the option"
-        );
-        Self::Refused { peer, status: Status::new(Code::Unimplemented, message) }
-    }
-
     /// Converts a refusal of this node. Its message is for a sender.
     pub(super) fn of_refusal(mut refusal: Refusal) -> Self {
         if matches!(refusal.code, FailureCode::Exists | FailureCode::Skipped) {
@@ -112,14 +103,7 @@ impl FetchError {
                 Self::Interrupted { peer, reason: status.message }
             }
             Code::Unimplemented => {
-                let message =
-                    "this peer does not support fetching: update Octopii there".to_owned();
-                Self::Refused { peer, status: Status { message, ..status } }
-            }
-            Code::NotFound if quotes_escaped_name(&status.message) => {
-                let hint = "if the name is not UTF-8 and the peer runs Octopii 0.1.0, fetch the \
-                    parent directory instead";
-                let message = format!("{}; {hint}", status.message);
+                let message = format!("this peer {RUNS_OLDER_VERSION}");
                 Self::Refused { peer, status: Status { message, ..status } }
             }
             _ => Self::Refused { peer, status },

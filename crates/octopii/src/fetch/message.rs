@@ -4,8 +4,6 @@ use octopii_rpc::{Code, Status};
 use octopii_transfer::{FailureCode, Phase, Progress, Refusal, TreeProgress};
 use serde::{Deserialize, Serialize};
 
-/// Method that sends content to its caller. The responses are the progress.
-pub(crate) const FETCH: &str = "octopii.fetch";
 /// Method that lists a shared directory, page by page.
 pub(crate) const LIST: &str = "octopii.list_shared";
 
@@ -17,7 +15,7 @@ pub(crate) struct FetchRequest {
     /// Id that the transfer must have. The caller accepts no other transfer.
     pub(crate) transfer: [u8; 16],
     pub(crate) content: Requested,
-    /// Level of zstd compression. In `octopii.pull`, it can also be `TransferPlan::COMPRESS_AUTO`.
+    /// Level of zstd compression. It can also be `TransferPlan::COMPRESS_AUTO`.
     pub(crate) compress: Option<i32>,
     /// Maximum rate in bytes per second.
     pub(crate) rate_limit: Option<u64>,

@@ -1,4 +1,4 @@
-//! Messages of a fetch with options, and of a watched directory. Version 0.1.0 has neither method.
+//! Messages of a fetch with options, and of a watched directory.
 //!
 //! The functions that convert a received message also check its limits.
 
@@ -45,8 +45,7 @@ pub(crate) struct PullRequest {
     pub(crate) options: PullOptions,
 }
 
-/// The options of a plan that the sharing node acts on. The default is the behaviour of
-/// `octopii.fetch`.
+/// The options of a plan that the sharing node acts on.
 ///
 /// The encoding is released. A further option needs a method of its own, so that no release ignores
 /// it.
@@ -109,27 +108,6 @@ impl PullRequest {
         plan.set_links(!options.no_links).set_exclude(exclude);
         plan.set_changed(options.changed.as_ref().map(Changes::to_dirs).transpose()?);
         Ok(plan)
-    }
-}
-
-impl PullOptions {
-    /// Returns the name of an option that `octopii.fetch` does not have, if one is set.
-    pub(super) fn first_set(&self) -> Option<&'static str> {
-        let options = [
-            (self.archive, "archive"),
-            (self.delete, "delete"),
-            (self.dry_run, "dry-run"),
-            (!self.exclude.is_empty(), "exclude"),
-            (self.selected.is_some(), "files-from"),
-            (self.checksum, "checksum"),
-            (self.strict, "strict"),
-            (self.no_links, "no-links"),
-            (self.no_resume, "no-resume"),
-            (self.changed.is_some(), "watch"),
-            // An older peer must not ignore an option that this list lacks.
-            (*self != Self::default(), "unnamed"),
-        ];
-        options.into_iter().find_map(|(is_set, name)| is_set.then_some(name))
     }
 }
 

@@ -19,7 +19,7 @@ use super::message::Requested;
 /// cancels the fetch.
 ///
 /// The options are those of a [`Transfer`](crate::transfer::Transfer). Options for directories have
-/// no effect on a file. A peer of version 0.1.0 refuses the options that it lacks.
+/// no effect on a file.
 ///
 /// The peer can write only the destination. It can remove nothing there without
 /// [`delete`](Self::delete).

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use octopii_rpc::{Code, Responses, Status};
 use octopii_transfer::internal::MIXED;
-use octopii_transfer::{Digest, Existing, TransferError, TransferPlan};
+use octopii_transfer::{Digest, Existing, TransferError};
 use octopii_transport::{Address, ConnectError, Executor};
 use serde::de::DeserializeOwned;
 
 use super::caller::FetchTurn;
 use super::claims::FetchClaim;
 use super::error::FetchError;
-use super::message::{FETCH, FetchPhase, FetchProgress, Requested};
+use super::message::{FetchPhase, FetchProgress, Requested};
 use super::peers::CandidatePeers;
 use super::pull::{PULL, PULL_CHANGING, PullEvent, PullRequest, Selected, Summary};
 use super::receiver::{FetchReceiveState, FetchedContent, PredictedFile, SharedFetchTotals};
@@ -285,44 +285,24 @@ impl Fetch {
     async fn call(
         &self,
         peer: SocketAddr,
-        mut request: PullRequest,
+        request: PullRequest,
         reports: &mut FetchResponses,
     ) -> Result<(), FetchError> {
         let rpc = &self.node.rpc;
         let method = if self.plan.allow_changing() { PULL_CHANGING } else { PULL };
         let events = rpc.server_stream(peer, method, &request, LONGEST).await;
-        let ended = match self.read(peer, events, |event| event, reports).await {
-            Err(status) if status.code == Code::Unimplemented => {
-                // Only the options of the caller count.
-                request.options.no_resume = !self.plan.resume();
-                if let Some(option) = self
-                    .plan
-                    .allow_changing()
-                    .then_some("allow-changing")
-                    .or(request.options.first_set())
-                {
-                    return Err(FetchError::unsupported(peer, option));
-                }
-                // Version 0.1.0 knows only fixed levels.
-                request.fetch.compress.take_if(|level| *level == TransferPlan::COMPRESS_AUTO);
-                let progress = rpc.server_stream(peer, FETCH, &request.fetch, LONGEST).await;
-                self.read(peer, progress, PullEvent::Progress, reports).await
-            }
-            ended => ended,
-        };
-        ended.map_err(|status| FetchError::of_call(peer, status))
+        self.read(peer, events, reports).await.map_err(|status| FetchError::of_call(peer, status))
     }
 
-    async fn read<T: DeserializeOwned + Send + 'static>(
+    async fn read(
         &self,
         peer: SocketAddr,
-        responses: Result<Responses<T>, Status>,
-        to_event: fn(T) -> PullEvent,
+        responses: Result<Responses<PullEvent>, Status>,
         reports: &mut FetchResponses,
     ) -> Result<(), Status> {
         let mut responses = responses?;
         while let Some(response) = next_response(self.executor(), &mut responses).await? {
-            match to_event(response) {
+            match response {
                 PullEvent::Sent(summary) => reports.summary = Some(summary),
                 PullEvent::WouldSend(size, digest) => {
                     reports.would_send = Some((size, Digest(digest)));

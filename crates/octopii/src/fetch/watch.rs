@@ -198,7 +198,7 @@ impl PullSync {
         if self.call.is_none() {
             let (peer, _) = self.fetch.node.connect(&self.address).await?;
             let call = self.fetch.node.rpc.server_stream(peer, WATCH, &self.request, LONGEST).await;
-            self.call = Some((peer, call.map_err(|status| call_error(peer, status))?));
+            self.call = Some((peer, call.map_err(|status| FetchError::of_call(peer, status))?));
             // The first report shows that the peer watches the directory, so the fetch misses no
             // change.
             due.merge(&self.changes().await);
@@ -213,14 +213,7 @@ impl PullSync {
         let ended = || Status::new(Code::Unavailable, "the peer no longer reports changes");
         match report.and_then(|changes| changes.ok_or_else(ended)?.to_dirs()) {
             Ok(changed) => reported.merge(&changed),
-            Err(status) => self.reported = Err(call_error(*peer, status)),
+            Err(status) => self.reported = Err(FetchError::of_call(*peer, status)),
         }
-    }
-}
-
-fn call_error(peer: SocketAddr, status: Status) -> FetchError {
-    match status.code {
-        Code::Unimplemented => FetchError::unsupported(peer, "watch"),
-        _ => FetchError::of_call(peer, status),
     }
 }

@@ -4,7 +4,7 @@
 //! apply it too.
 
 use octopii_macros::compile_once;
-use octopii_raft::{KeyRange, KvQuery, KvResponse, Operation};
+use octopii_raft::{KeyRange, KvResponse, Operation};
 use octopii_rpc::{Code, Status};
 
 use super::transaction::{Committed, empty_prefix};
@@ -88,24 +88,12 @@ impl Kv {
     /// Returns the end of the first page of `keys`, or `None` if there is no further page.
     ///
     /// A page is at most a quarter of the limit of a transaction, which leaves room for keys that
-    /// are added meanwhile. It also counts the values, because members of an earlier release read
-    /// them during its removal.
+    /// are added meanwhile. It also counts the values.
     async fn page_end(&self, keys: &KeyRange) -> Result<Option<Vec<u8>>, Status> {
-        match self.query_encoded(keys.page_end_query()).await.map(|reply| reply.response) {
-            Ok(KvResponse::Value(end)) => return Ok(end),
-            Err(status) if status.code != Code::FailedPrecondition => return Err(status),
-            // A node of an earlier release can only return the page itself.
-            _ => {}
+        match self.query_encoded(keys.page_end_query()).await?.response {
+            KvResponse::Value(end) => Ok(end),
+            _ => Err(other_machine()),
         }
-        let page =
-            KvQuery::Range { start: keys.start.clone(), end: keys.end.clone(), limit: u32::MAX };
-        let KvResponse::Entries { entries, more } = self.query(&page).await?.response else {
-            return Err(other_machine());
-        };
-        if !more {
-            return Ok(None);
-        }
-        Ok(entries.last().and_then(|(key, _)| KeyRange::key(key).end))
     }
 }
 

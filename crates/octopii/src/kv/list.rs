@@ -8,7 +8,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use octopii_macros::compile_once;
 use octopii_raft::{KeyRange, KvEntry, KvResponse};
-use octopii_rpc::{Code, Status};
+use octopii_rpc::Status;
 
 use super::{Kv, KvBackend, decode, other_machine};
 use crate::service::nested_query_status;
@@ -44,13 +44,7 @@ impl Kv {
                 client.long_read(LIST, &keys).await?
             }
             KvBackend::Remote(client) => {
-                match client.long_read(LIST_FIRST, &(&keys, limit as u64)).await {
-                    // A node of an earlier release lacks this method.
-                    Err(status) if status.code == Code::Unimplemented => {
-                        client.long_read(LIST, &keys).await?
-                    }
-                    read => read?,
-                }
+                client.long_read(LIST_FIRST, &(&keys, limit as u64)).await?
             }
         };
         Ok(List::new(revision, pages, limit))

@@ -14,7 +14,6 @@ use octopii_transfer::{TransferOptions, TreeProgress};
 use octopii_transport::NodeId;
 use octopii_vfs::{RealVfs, Vfs};
 
-use super::compat::ClusterCapabilities;
 use super::status::Release;
 use crate::release::exchange::call::{OnProgress, is_transient};
 use crate::release::exchange::transfers::ReleaseTransfers;
@@ -58,7 +57,8 @@ pub(super) struct ReleaseSnapshot {
     pub(super) record: ReleaseRecord,
     pub(super) ledger: ReleaseLedger,
     pub(super) voters: BTreeSet<NodeId>,
-    pub(super) capabilities: ClusterCapabilities,
+    /// Whether the cluster has version 6, with rollbacks in batches and reports of turns.
+    pub(super) tracks_rollouts: bool,
 }
 
 impl ReleaseSnapshot {
@@ -180,7 +180,7 @@ impl Releases {
     #[compile_once]
     pub async fn give_up(&self, node: NodeId) -> Result<Vec<(String, u64)>, Status> {
         let all = match self.list().await {
-            // An earlier release, or another state machine.
+            // A node without consensus, or another state machine.
             Err(Status { code: Code::Unimplemented | Code::FailedPrecondition, .. }) => Vec::new(),
             all => all?,
         };
@@ -229,8 +229,8 @@ impl Releases {
         let missing = || ReleaseRecord { name: name.to_owned(), ..ReleaseRecord::default() };
         let record = view.stored.records.pop().unwrap_or_else(missing);
         let ledger = view.stored.ledgers.remove(name).unwrap_or_default();
-        let capabilities = ClusterCapabilities::of(&view);
-        Ok((ReleaseSnapshot { record, ledger, voters: view.voters(), capabilities }, view))
+        let tracks_rollouts = view.stored.tracks_rollouts;
+        Ok((ReleaseSnapshot { record, ledger, voters: view.voters(), tracks_rollouts }, view))
     }
 
     pub(super) async fn snapshot(&self, name: &str) -> Result<ReleaseSnapshot, Status> {

@@ -1,5 +1,4 @@
-//! Methods and messages for releases. `replicator` serves them. Those of earlier versions are in
-//! `compat`.
+//! Methods and messages for releases. `replicator` serves them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,14 +18,6 @@ pub(crate) const UPDATE: &str = "octopii.update_release";
 pub(crate) const WORK: &str = "octopii.release_content";
 /// [`Demand`] → [`Shortage`]s.
 pub(crate) const ROOM: &str = "octopii.release_room";
-
-/// [`Read`] → [`View`], for callers and members of 0.1.3.
-pub(crate) const VIEW: &str = "octopii.view_releases";
-/// [`Read`] → `ReleasedView`, for callers and members of 0.1.2.
-pub(crate) const READ: &str = "octopii.read_releases";
-/// Like [`UPDATE`], for callers and members of 0.1.2. Such a member could not tell a later change
-/// from a damaged one.
-pub(crate) const CHANGE: &str = "octopii.change_release";
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Read {

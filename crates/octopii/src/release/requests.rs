@@ -13,7 +13,6 @@ use octopii_vfs::Vfs;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::compat::lacks_method;
 use super::local::error::DiskErrorCause;
 use crate::client::Client;
 use crate::client::failover::RetryRule;
@@ -66,10 +65,8 @@ impl Client {
     #[compile_once]
     pub(crate) async fn read_releases(&self, read: &Read) -> Result<View, Status> {
         let hold = if read.known.is_some() { READ_WAIT } else { Duration::ZERO };
-        match self.ask_patiently::<FullView>(EXAMINE, read, hold).await {
-            Err(status) if lacks_method(&status) => self.read_from_older_member(read, hold).await,
-            view => view.map(View::from),
-        }
+        let view = self.ask_patiently::<FullView>(EXAMINE, read, hold).await;
+        view.map(View::from).map_err(|status| self.explain_missing_method(status))
     }
 
     /// Returns the revision of the change.
@@ -81,19 +78,23 @@ impl Client {
             Change::Begin { .. } | Change::Publish { .. } | Change::Remove(_) | Change::Pin
         );
         let rule = if is_final { RetryRule::OnlyIfNotExecuted } else { RetryRule::Numbered };
-        match self.ask_typed(UPDATE, &(name, &change), rule).await {
-            Err(status) if lacks_method(&status) => {
-                self.change_at_older_member(name, &change, rule).await
-            }
-            changed => changed,
-        }
+        let changed = self.ask_typed(UPDATE, &(name, &change), rule).await;
+        changed.map_err(|status| self.explain_missing_method(status))
     }
 
-    /// Returns the voters without room for a version, if they prevent a majority. Members of 0.1.2
-    /// cannot tell.
+    fn explain_missing_method(&self, status: Status) -> Status {
+        if status.code != Code::Unimplemented || !self.is_own_node {
+            return status;
+        }
+        let cause = "this node was configured without consensus, so it is not a cluster member: \
+                     use `Client::releases`";
+        Status::new(status.code, cause)
+    }
+
+    /// Returns the voters without room for a version, if they prevent a majority.
     pub(crate) async fn shortages(&self, demand: &Demand) -> Result<Vec<Shortage>, Status> {
         match self.ask_patiently(ROOM, demand, ROOM_WAIT).await {
-            Err(status) if lacks_method(&status) || is_transient(&status) => Ok(Vec::new()),
+            Err(status) if is_transient(&status) => Ok(Vec::new()),
             shortages => shortages,
         }
     }

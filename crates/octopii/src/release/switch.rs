@@ -212,7 +212,7 @@ impl Releases {
         let mut snapshot = self.snapshot(name).await?;
         // Before cluster version 6, only a rollout of the head goes back in batches.
         let rolls_out_head = options.batch.is_some()
-            && !snapshot.capabilities.rolls_back_in_batches
+            && !snapshot.tracks_rollouts
             && snapshot.ledger.open_rollout().is_some();
         if can_cancel(&snapshot) && !rolls_out_head {
             match self.cancel(snapshot, options.batch).await? {
@@ -323,7 +323,7 @@ impl Releases {
                 keep: intent.keep,
                 interrupts,
             };
-            let needs_test = intent.options.needs_test && snapshot.capabilities.tests_rollouts;
+            let needs_test = intent.options.needs_test && snapshot.tracks_rollouts;
             let change = if needs_test { Change::TestedOrder(order) } else { Change::Order(order) };
             let error = match self.client.change_release(name, change).await {
                 Ok(_) => return Ok(version),

@@ -72,6 +72,7 @@ async fn client_settles_a_command_with_an_unknown_outcome_before_later_ones() {
         }
     });
     router.register_raw("octopii.quorum", |_: Context, _: Bytes| async { Ok(Bytes::new()) });
+    router.register("octopii.position", |_: Context, _: bool| async { Ok(None::<u64>) });
     let _server = Server::spawn(&node, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
     let identity = authority.issue_as(9, PeerRole::Client).unwrap();
     let client = fixture::client(&identity, [node.local_addr()], LONG);

@@ -12,7 +12,7 @@ use octopii::identity::{
 };
 use octopii::kv::WatchError;
 use octopii::raft::{KvCommand, MembershipChange};
-use octopii::rpc::{Bincode, Codec, Context, ECHO, Router, ServerOptions};
+use octopii::rpc::{Bincode, Codec, Context, Router, ServerOptions};
 use octopii::vfs::RealVfs;
 use octopii::{Client, Code, Config, IdentitySource, OctopiiRuntime, Status};
 use octopii_rpc::{Server, StreamKind};
@@ -22,9 +22,8 @@ use octopii_transport::{Endpoint, EndpointOptions, Resolve};
 use crate::fixture;
 
 const SOON: Duration = Duration::from_secs(20);
-const METHODS: [&str; 10] = [
+const METHODS: [&str; 9] = [
     "octopii.status",
-    "octopii.propose",
     "octopii.propose_numbered",
     "octopii.query",
     "octopii.member",
@@ -39,7 +38,7 @@ const METHODS: [&str; 10] = [
 struct FixedAnswerNode {
     endpoint: Endpoint,
     asked: Arc<AtomicUsize>,
-    /// Whether the node answers no [`ECHO`].
+    /// Whether the node confirms no quorum.
     is_frozen: Arc<AtomicBool>,
     _server: Server,
 }
@@ -71,7 +70,8 @@ impl FixedAnswerNode {
         }
         let is_frozen = Arc::new(AtomicBool::new(false));
         let frozen = Arc::clone(&is_frozen);
-        router.register_raw(ECHO, move |_: Context, body: Bytes| {
+        router.register("octopii.position", |_: Context, _: bool| async { Ok(None::<u64>) });
+        router.register_raw("octopii.quorum", move |_: Context, body: Bytes| {
             let is_frozen = frozen.load(Ordering::Relaxed);
             async move { if is_frozen { std::future::pending().await } else { Ok(body) } }
         });
@@ -265,6 +265,7 @@ async fn earlier_release_does_not_hide_the_issuing_node() {
     let client = client(&authority, &[&older, &not_issuing]);
     let error = client.create_token_with(&token_request(), rights).await.unwrap_err();
     assert_eq!((error.code, not_issuing.asked()), (Code::Unimplemented, 1));
+    assert!(error.message.contains("older version of Octopii"), "{error}");
 }
 
 /// Regression: each node that was down delayed the client by the dial timeout of 5 s.
@@ -335,6 +336,7 @@ async fn member_without_a_quorum_is_skipped() {
     for method in ["octopii.quorum", "octopii.propose_numbered", "octopii.member"] {
         router.register_raw(method, |_: Context, _: Bytes| async { Ok(Bytes::new()) });
     }
+    router.register("octopii.position", |_: Context, _: bool| async { Ok(None::<u64>) });
     let _server =
         Server::spawn(&healthy, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
     let identity = authority.issue_as(1 << 61, PeerRole::Operator).unwrap();

@@ -179,23 +179,6 @@ impl DiskStateMachine for EarlierStore {
 }
 
 #[simulated]
-async fn earlier_store_removes_a_range_in_steps() {
-    let configs = testing::configs(1);
-    let mut config = configs[0].clone();
-    config.raft.request_timeout = Duration::from_secs(60);
-    let node = fixture::builder(config)
-        .disk_state_machine(EarlierStore)
-        .start(&fixture::runtime())
-        .await
-        .unwrap();
-    let kv = &node.kv();
-    try_join_all((0..71).map(|n| kv.put(format!("{n:060000}"), ""))).await.unwrap();
-    let done = kv.delete_all().await.unwrap();
-    assert_eq!((done.deleted, done.steps), (71, 4));
-    node.shutdown().await;
-}
-
-#[simulated]
 async fn locks_work_without_the_queue() {
     let configs = testing::configs(1);
     let mut config = configs[0].clone();

@@ -1,5 +1,4 @@
-//! Sharing nodes by hand, which have only the method of version 0.1.0 or ignore the options of a
-//! request.
+//! Sharing nodes by hand, which lack the methods or ignore the options of a request.
 //!
 //! The messages follow `octopii-transfer/formats/transfer.md`.
 
@@ -128,13 +127,11 @@ async fn with_holder(is_old: bool, test: impl AsyncFnOnce(Pair<'_>)) {
         let sending = serving.clone().send(context.remote_addr, request);
         async move { sending.await.map(|()| empty::<Result<(), Status>>()) }
     };
-    match is_old {
-        true => router.register_server_stream("octopii.fetch", serve),
-        false => router
-            .register_server_stream("octopii.pull", move |context, request: PullRequest| {
-                serve(context, request.fetch)
-            }),
-    };
+    if !is_old {
+        router.register_server_stream("octopii.pull", move |context, request: PullRequest| {
+            serve(context, request.fetch)
+        });
+    }
     let _server =
         Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
     Box::pin(test(Pair { home, node, holder, addr: endpoint.local_addr() })).await;
@@ -144,16 +141,11 @@ const PLAIN: Step = |plan| plan;
 const DELETE: Step = |plan| plan.set_delete(true);
 
 #[tokio::test]
-async fn older_node_serves_plain_fetches_and_names_the_missing_option() {
+async fn older_node_is_named() {
     with_holder(true, async |pair| {
-        let error = pair.fetch(&[PLAIN]).exclude("a").await.unwrap_err();
+        let error = pair.fetch(&[PLAIN]).await.unwrap_err();
         assert_eq!(code(&error), Some(Code::Unimplemented));
-        assert!(error.to_string().contains("does not support the option `exclude`"), "{error}");
-        let error = pair.fetch(&[PLAIN]).watch().unwrap().next().await.unwrap().unwrap_err();
-        assert!(error.to_string().contains("does not support the option `watch`"), "{error}");
-        assert_eq!(pair.copies(), "");
-        pair.fetch(&[PLAIN]).await.unwrap();
-        assert_eq!(pair.copies(), "site/a");
+        assert!(error.to_string().contains("to 0.1.6 first"), "{error}");
     })
     .await;
 }

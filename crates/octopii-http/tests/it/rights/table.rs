@@ -102,7 +102,6 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
         ("octopii.check_store", empty(), ALL),
         ("octopii.create_http_token", Json(json!(HttpToken::default())), OPERATORS),
         ("octopii.echo", empty(), ALL),
-        ("octopii.fetch", Failing(fetch.clone(), "missing"), FETCHERS),
         ("octopii.force_removal", Json(json!([99, null])), ADMINISTRATORS),
         ("octopii.formation", none(), ALL),
         ("octopii.health", none(), ALL),
@@ -154,7 +153,6 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
         let numbered = |session: u8| [&[session; 16][..], &[0; 16], &put].concat();
         let subscription = json!({ "remove": [], "add": [{ "id": 1, "keys": keys, "from": 1 }] });
         rows.extend([
-            ("octopii.propose", Raw(put.to_vec()), writers),
             ("octopii.propose_numbered", Raw(numbered(session)), writers),
             ("octopii.propose_after", Raw([vec![0; 8], numbered(session + 1)].concat()), writers),
             ("octopii.propose_typed", Raw([vec![0; 8], numbered(session + 4)].concat()), writers),
@@ -175,10 +173,8 @@ fn release_rows() -> Vec<(&'static str, Request, &'static str)> {
     let content = json!({ "digest": vec![0; 32], "files": 0, "bytes": 0 });
     let mut rows = Vec::new();
     // The pin comes last, because it refuses every removal.
-    let both = release_changes(&content).into_iter().zip(release_changes(&content));
-    for ((released, expected), (later, _)) in both {
-        rows.push(("octopii.change_release", released, expected));
-        rows.push(("octopii.update_release", later, expected));
+    for (change, expected) in release_changes(&content) {
+        rows.push(("octopii.update_release", change, expected));
     }
     let works = [
         (json!({ "Send": { "is_suspect": false, "keeps_added": false } }), READERS_OF_SITE),
@@ -188,11 +184,9 @@ fn release_rows() -> Vec<(&'static str, Request, &'static str)> {
     rows.extend(works.map(|(work, expected)| {
         ("octopii.release_content", Failing(json!(["site", 1, work]), "no longer exists"), expected)
     }));
-    for method in ["octopii.read_releases", "octopii.view_releases", "octopii.examine_releases"] {
-        rows.push((method, read(json!("site")), READERS_OF_SITE));
-        // The answer has only the releases that the caller can read.
-        rows.push((method, read(Value::Null), ALL));
-    }
+    rows.push(("octopii.examine_releases", read(json!("site")), READERS_OF_SITE));
+    // The answer has only the releases that the caller can read.
+    rows.push(("octopii.examine_releases", read(Value::Null), ALL));
     let demand =
         json!({ "name": "site", "content": content, "largest": null, "is_for_voters": true });
     rows.push(("octopii.release_room", Json(demand), PUBLISHERS_OF_SITE));

@@ -96,8 +96,7 @@ pub(crate) enum SenderState {
     Unsuspected,
     /// The sender differs from a member, and no majority has confirmed the sender's state.
     Disputed,
-    /// The sender may differ from this node, but reports no dispute, or cannot be asked. A node of
-    /// 0.1.5 never reports a dispute.
+    /// The sender may differ from this node, but reports no dispute, or cannot be asked.
     Confirmed,
 }
 
@@ -133,8 +132,6 @@ pub(crate) async fn check_sender(
         Ok(true) => SenderState::Disputed,
         _ if !may_differ => SenderState::Unsuspected,
         Ok(false) => SenderState::Confirmed,
-        // A leader of an earlier release would never confirm a decision.
-        Err(status) if status.code == Code::Unimplemented => SenderState::Confirmed,
         Err(_) => SenderState::Disputed,
     }
 }
@@ -147,9 +144,8 @@ async fn compare(local: &LocalNode, network: &MemberNetwork, own: RevisionSample
     if is_calm() {
         let leader = local.leader().filter(|(id, _)| *id != local.node_id);
         let Some((id, member)) = leader else { return true };
-        // A leader of an earlier release cannot compare. Its successor will write an entry.
-        if let Err(status) = ask(network, id, &member, own).await {
-            return status.code == Code::Unimplemented;
+        if ask(network, id, &member, own).await.is_err() {
+            return false;
         }
     }
     if !is_calm() {

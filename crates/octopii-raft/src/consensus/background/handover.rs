@@ -163,12 +163,8 @@ async fn successor(operations: &LeaderOperations, applied: Option<u64>) -> Optio
     let others = others.filter(|id| !diverged.contains(id));
     let asking = others.filter_map(|id| Some((id, membership.get_node(&id)?))).map(
         |(id, member)| async move {
-            // An older release does not report its progress. It is the last choice.
             let reply = operations.ask_version(id, member).await.ok()?;
-            reply
-                .as_ref()
-                .is_none_or(|reply| reply.applied > applied)
-                .then(|| (reply.map(|reply| reply.applied), id))
+            (reply.applied > applied).then_some((reply.applied, id))
         },
     );
     // Equal voters take turns, so that two damaged ones do not only choose each other.

@@ -23,7 +23,6 @@ use crate::network::removal::RemovalDetector;
 use crate::protocol::member::Member;
 use crate::protocol::proposal::{Command, CommandOutcome};
 use crate::protocol::types::ServerMetrics;
-use crate::protocol::version::runs_older_release;
 
 /// A request that only the leader can answer.
 #[derive(Clone)]
@@ -255,32 +254,15 @@ impl LeaderClient {
                 self.network.call(leader, member, message::CHANGE, change, left).await
             }
             LeaderRequest::Change(change, StateLoss::Accepted) => {
-                match self.network.call(leader, member, message::FORCE_CHANGE, change, left).await {
-                    // A leader of an earlier release does not protect the state.
-                    Err(status) if status.code == Code::Unimplemented => {
-                        self.network.call(leader, member, message::CHANGE, change, left).await
-                    }
-                    reply => reply,
-                }
+                self.network.call(leader, member, message::FORCE_CHANGE, change, left).await
             }
             LeaderRequest::RestartTimers(timers) => {
                 let request = (self.read_index.vote(), timers);
                 self.network.call(leader, member, message::RESTART_TIMERS, request, left).await
             }
             LeaderRequest::Upgrade(types) => {
-                match self
-                    .network
-                    .call(leader, member, message::UPGRADE, serde_bytes::Bytes::new(types), left)
-                    .await
-                {
-                    Err(status) if status.code == Code::Unimplemented => {
-                        Ok(LeaderReply::Upgraded(Upgraded {
-                            since: 0,
-                            obstacle: Some(runs_older_release(leader)),
-                        }))
-                    }
-                    reply => reply,
-                }
+                let types = serde_bytes::Bytes::new(types);
+                self.network.call(leader, member, message::UPGRADE, types, left).await
             }
         };
         match reply {

@@ -141,8 +141,7 @@ impl LeaderOperations {
         Ok((Upgrade { replaces: version.since, number, types }, obstacle))
     }
 
-    /// Checks that a node runs the same kind of state machine as this one. A node of an earlier
-    /// release cannot tell.
+    /// Checks that a node runs the same kind of state machine as this one.
     pub(crate) async fn check_kind(&self, id: NodeId, member: &Member) -> AttemptResult<()> {
         let own = self.network.machine.kind;
         match self.kind_of(id, member).await {
@@ -157,7 +156,7 @@ impl LeaderOperations {
         }
     }
 
-    /// Checks that the initial members can agree on their types. A node of 0.1.0 cannot tell.
+    /// Checks that the initial members can agree on their types.
     pub(crate) async fn check_common_types(
         &self,
         members: &BTreeMap<NodeId, Member>,
@@ -224,7 +223,7 @@ impl LeaderOperations {
         AttemptResult::Done(())
     }
 
-    /// Returns `None` if the node is too old to know the request.
+    /// Returns `None` for a kind that this version does not know.
     pub(crate) async fn kind_of(
         &self,
         id: NodeId,
@@ -234,10 +233,8 @@ impl LeaderOperations {
             return Ok(Some(self.network.machine.kind));
         }
         let timeout = message::HELLO_TIMEOUT.max(self.config.election_timeout_max);
-        match self.network.call(id, member, message::MACHINE, (), timeout).await {
-            Err(status) if status.code == Code::Unimplemented => Ok(None),
-            name => name.map(|name: String| kind::parse(name.as_bytes())),
-        }
+        let name: String = self.network.call(id, member, message::MACHINE, (), timeout).await?;
+        Ok(kind::parse(name.as_bytes()))
     }
 
     /// Checks that a node can read the log and the snapshots of this cluster.
@@ -278,9 +275,6 @@ impl LeaderOperations {
             ));
         }
         let Some(typed) = &machine.typed else { return AttemptResult::Done(()) };
-        if support.number <= version::FIRST {
-            return AttemptResult::Done(());
-        }
         let is_unchanged = typed.is_unchanged(&support.types);
         let fits = if version.types.is_empty() {
             is_unchanged.clone()
@@ -311,22 +305,15 @@ impl LeaderOperations {
         if id == self.local.node_id {
             return Ok(self.network.machine.support());
         }
-        let reply = self.ask_version(id, member).await?;
-        Ok(reply.map_or(SupportedVersions { number: version::FIRST, types: Vec::new() }, |reply| {
-            reply.support
-        }))
+        Ok(self.ask_version(id, member).await?.support)
     }
 
-    /// Returns `None` if the node is too old to know the request.
     pub(crate) async fn ask_version(
         &self,
         id: NodeId,
         member: &Member,
-    ) -> Result<Option<VersionReply>, Status> {
+    ) -> Result<VersionReply, Status> {
         let timeout = message::HELLO_TIMEOUT.max(self.config.election_timeout_max);
-        match self.network.call(id, member, message::VERSION, (), timeout).await {
-            Err(status) if status.code == Code::Unimplemented => Ok(None),
-            reply => reply.map(Some),
-        }
+        self.network.call(id, member, message::VERSION, (), timeout).await
     }
 }

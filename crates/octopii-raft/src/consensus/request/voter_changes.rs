@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use octopii_rpc::Code;
 use octopii_transport::NodeId;
 use octopii_transport::internal::WorkClass;
 use openraft::ChangeMembers;
@@ -233,16 +232,11 @@ impl LeaderOperations {
         let limit = self.config.request_timeout;
         for (&id, member) in self.local.membership().nodes().filter(|(id, _)| diverged.contains(id))
         {
-            match self.network.call(id, member, message::KEEP_STATE, voters, limit).await {
-                Ok(()) => {}
-                // A node of an earlier release answers again by itself, once it is the only voter.
-                Err(status) if status.code == Code::Unimplemented => {}
-                Err(status) => {
-                    return Err(AttemptResult::Failed(format!(
-                        "cannot tell node {id} to keep its state: {status}"
-                    )));
-                }
-            }
+            let keeping =
+                self.network.call::<_, ()>(id, member, message::KEEP_STATE, voters, limit);
+            keeping.await.map_err(|status| {
+                AttemptResult::Failed(format!("cannot tell node {id} to keep its state: {status}"))
+            })?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use octopii_rpc::{Code, Status};
+use octopii_rpc::Status;
 use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -157,7 +157,7 @@ pub(super) async fn check_next_leader(
     let mut standing = MemberHealth::default();
     match is_damaged {
         Ok(is_damaged) => standing.damaged.extend(is_damaged.then_some(id)),
-        // The transfer itself refuses a silent member. An earlier release lacks this method.
+        // The transfer itself refuses a silent member.
         Err(status) => tracing::debug!("node {id} has not said whether it is damaged: {status}"),
     }
     enter_differences(&mut standing, local, network, &agreeing);
@@ -233,11 +233,7 @@ async fn find_agreeing(
     let others = members.iter().filter(|id| **id != local.node_id);
     let comparing = others.map(async |&id| {
         let member = local.member(id)?;
-        match network.compare_with(id, &member, own, limit).await {
-            Ok(sample) => sample.map(|_| id),
-            // An earlier release cannot compare.
-            Err(status) => (status.code == Code::Unimplemented).then_some(id),
-        }
+        network.compare_with(id, &member, own, limit).await.ok()?.map(|_| id)
     });
     agreeing.extend(join_all(comparing).await.into_iter().flatten());
 

@@ -28,8 +28,6 @@ const FILE: &str = "machine";
 /// Pauses between the rounds of requests. The first ones are short, because a wrong node takes part
 /// until it stops.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
-/// Pauses while a voter runs an earlier release, which can last for months.
-const UNTIL_UPGRADE: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(300));
 
 /// Checks that a state machine of the kind `own` may continue the state in `dir`. Blocks.
 pub(super) fn check(
@@ -115,14 +113,13 @@ pub(super) async fn adopt(node: LeaderOperations) {
                 others[0]
             );
         }
-        // A voter that is silent or runs an earlier release can have any kind.
+        // A voter that is silent can have any kind.
         let needed = if has_record { kinds.len() / 2 + 1 } else { kinds.len().max(1) };
         if kinds.iter().filter(|kind| **kind == Some(Some(own))).count() >= needed {
             break;
         }
         rounds = rounds.saturating_add(1);
-        let backoff = if kinds.contains(&Some(None)) { UNTIL_UPGRADE } else { BACKOFF };
-        tokio::time::sleep(backoff.pause(rounds)).await;
+        tokio::time::sleep(BACKOFF.pause(rounds)).await;
     }
     if !has_record {
         // After an error, the next start tries again.

@@ -104,7 +104,7 @@ async fn receive(
 ) -> Result<(SnapshotMeta, SnapshotData), SnapshotRequestError> {
     if shared.is_on_disk {
         match receive_segments(recovery, shared, &supplier, last).await {
-            // The member runs an earlier release.
+            // A state in memory has no segments.
             Err(SnapshotRequestError::Call(Status { code: Code::Unimplemented, .. })) => {}
             received => return received,
         }

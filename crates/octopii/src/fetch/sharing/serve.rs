@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::{iter, unfold};
-use futures_util::{Stream, StreamExt, TryStreamExt};
+use futures_util::{Stream, StreamExt};
 use octopii_rpc::{Code, Context, Status};
 use octopii_transfer::internal::{CopyLinks, MissingDisks};
 use octopii_transfer::{
@@ -27,10 +27,10 @@ use super::digests::{FoundFile, SearchEffort, ShareDigestCache};
 use super::download::Download;
 use super::shares::{OpenedShare, Share, Shares, io_status, nothing_shared, source_status};
 use crate::fetch::message::{
-    FETCH, FetchProgress, FetchRequest, LIST, Requested, SharedFile, SharedKind, refusal_status,
+    FetchProgress, LIST, Requested, SharedFile, SharedKind, refusal_status,
 };
 use crate::fetch::pull::{
-    Changes, PULL, PULL_CHANGING, PullEvent, PullOptions, PullRequest, Summary, WATCH, WatchRequest,
+    Changes, PULL, PULL_CHANGING, PullEvent, PullRequest, Summary, WATCH, WatchRequest,
 };
 use crate::service::builtins::BuiltinRouter;
 use crate::service::slots::{RequestSlot, RequestSlots};
@@ -96,21 +96,7 @@ pub(crate) fn register(
         lists: RequestSlots::new(endpoint.monitor()),
         watches: RequestSlots::new(endpoint.monitor()),
     });
-    let [fetching, watching, listing] = [(); 3].map(|()| Arc::clone(&server));
-    router.require(FETCH, Right::FetchFiles).register_server_stream(
-        FETCH,
-        move |context: Context, fetch: FetchRequest| {
-            let events = Arc::clone(&fetching).pull(
-                FETCH,
-                context,
-                PullRequest { fetch, options: PullOptions::default() },
-            );
-            ready(Ok(events.try_filter_map(|event| match event {
-                PullEvent::Progress(progress) => ready(Ok(Some(progress))),
-                PullEvent::Sent(_) | PullEvent::WouldSend(..) => ready(Ok(None)),
-            })))
-        },
-    );
+    let [watching, listing] = [(); 2].map(|()| Arc::clone(&server));
     for (method, purpose) in [
         (PULL, "Sends shared content, with options."),
         (PULL_CHANGING, "Sends shared content, even files that are changing."),
@@ -144,14 +130,6 @@ pub(crate) fn register(
         .register_server_stream(LIST, move |context: Context, path: String| {
             Arc::clone(&listing).list(context.peer, path)
         })
-        .describe(
-            FETCH,
-            "(FetchRequest) -> stream FetchProgress",
-            "Sends shared content to the caller.",
-            false,
-        )
-        .describe_response::<FetchProgress>(FETCH)
-        .allow_any_deadline(FETCH)
         .describe(
             WATCH,
             "(WatchRequest) -> stream Changes",

@@ -9,13 +9,12 @@ use octopii_rpc::{Code, Context, Status};
 use octopii_transport::Right;
 
 use super::ReleaseReplicator;
-use crate::release::compat::ReleasedView;
 use crate::release::exchange::call::{TransferCallResponses, done, respond};
 use crate::release::exchange::transfers::label;
 use crate::release::local::manifest::VerifyDepth;
 use crate::release::local::repository::VersionRepository;
 use crate::release::protocol::{
-    ARCHIVE, CHANGE, Demand, EXAMINE, FullView, READ, ROOM, Read, UPDATE, VIEW, View, WORK, Work,
+    ARCHIVE, Demand, EXAMINE, FullView, ROOM, Read, UPDATE, View, WORK, Work,
 };
 use crate::release::requests::READ_WAIT;
 use crate::service::builtins::BuiltinRouter;
@@ -26,32 +25,24 @@ impl ReleaseReplicator {
         router.add(EXAMINE, Right::Connect, self, async |replicator, context, read: Read| {
             replicator.view_for(&context, read).await.map(FullView::from)
         });
-        router.add(VIEW, Right::Connect, self, async |replicator, context, read: Read| {
-            Ok(replicator.view_for(&context, read.clone()).await?.for_earlier_caller(&read))
-        });
-        router.add(READ, Right::Connect, self, async |replicator, context, read: Read| {
-            replicator.view_for(&context, read).await.map(ReleasedView::from)
-        });
-        for method in [UPDATE, CHANGE] {
-            router.add(
-                method,
-                Right::Connect,
-                self,
-                async |replicator, context, (name, change): (String, Change)| {
-                    let change = admit(&context, &replicator.consensus, &name, change)?;
-                    replicator.consensus.change_release(&name, change).await.map_err(|error| {
-                        match error {
-                            // The usual message blames a state machine, which the user of releases
-                            // does not know.
-                            ConsensusError::Rejected(why) => {
-                                Status::new(Code::FailedPrecondition, why.reason())
-                            }
-                            error => change_status(error),
+        router.add(
+            UPDATE,
+            Right::Connect,
+            self,
+            async |replicator, context, (name, change): (String, Change)| {
+                let change = admit(&context, &replicator.consensus, &name, change)?;
+                replicator.consensus.change_release(&name, change).await.map_err(|error| {
+                    match error {
+                        // The usual message blames a state machine, which the user of releases
+                        // does not know.
+                        ConsensusError::Rejected(why) => {
+                            Status::new(Code::FailedPrecondition, why.reason())
                         }
-                    })
-                },
-            );
-        }
+                        error => change_status(error),
+                    }
+                })
+            },
+        );
         router.add(ROOM, Right::Connect, self, async |replicator, context, demand: Demand| {
             require_publisher(&context, &replicator.consensus, &demand.name)?;
             match demand.is_for_voters {

@@ -43,7 +43,7 @@ impl FollowerLoop<'_> {
             leftovers: self.leftovers,
         };
         let detail = FollowerDetail { takes_turn: orders.is_in_batch, activity: None };
-        let detail = orders.capabilities.records_turns.then_some(detail);
+        let detail = orders.tracks_rollouts.then_some(detail);
         let refused = self.refused_versions(orders).collect();
         self.statuses.send_if_modified(|status| {
             let report = FollowerReport {
