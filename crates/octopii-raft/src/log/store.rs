@@ -222,14 +222,18 @@ impl LogStore {
         self.shared.topic.metadata(&initial_state_key(version))
     }
 
-    /// Writes the commit position if the log has an older one. This shortens the next start.
+    /// Writes the commit position if the log has an older one. After a restart, the node then knows
+    /// which of its entries no leader may lack.
     pub(crate) async fn flush_committed(&self) {
         let mut batch = self.shared.wal.batch();
         self.shared.add_committed(&mut batch);
-        if !batch.is_empty() {
-            // The write is not awaited, because the position is only a hint. Closing the log
-            // completes the write.
-            let _unawaited = self.shared.wal.commit_async(batch).await;
+        if batch.is_empty() {
+            return;
+        }
+        let writing = async { self.shared.wal.commit_async(batch).await?.durable().await };
+        // A failure of the log stops consensus at its next entry.
+        if let Err(error) = writing.await {
+            tracing::debug!("cannot store the commit position: {error}");
         }
     }
 }
