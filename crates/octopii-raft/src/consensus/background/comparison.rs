@@ -41,20 +41,38 @@ const DECISION_TIME: Duration = Duration::from_millis(500);
 
 /// Runs until consensus stops.
 pub(crate) async fn run(local: LocalNode, network: MemberNetwork) {
+    tokio::select! {
+        biased;
+        () = keep_comparing(&local, &network) => {}
+        () = store_commit_position(&network) => {}
+    }
+}
+
+/// Stores the commit position when no further entries do. After a crash without it, this node could
+/// not tell that a leader lacks the last write.
+async fn store_commit_position(network: &MemberNetwork) {
+    let mut applied = network.machine.applied();
+    loop {
+        sleep(PAUSE).await;
+        if applied.has_changed().is_ok_and(|has_changed| !has_changed) {
+            network.log.flush_committed().await;
+        }
+        if applied.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn keep_comparing(local: &LocalNode, network: &MemberNetwork) {
     let mut applied = network.machine.applied();
     let mut roles = local.role_changes();
     while local.raft.metrics().borrow_watched().running_state.is_ok() {
         let index = applied.borrow_and_update().index;
         let is_settled = match index.and_then(|index| network.sample_at(index)) {
-            Some(own) => compare(&local, &network, own).await,
+            Some(own) => compare(local, network, own).await,
             None => true,
         };
         sleep(PAUSE).await;
-        // Only the next entries would store the commit position. After a crash without it, this
-        // node could not tell that a leader lacks the last write.
-        if applied.borrow().index == index {
-            network.log.flush_committed().await;
-        }
         if is_settled {
             tokio::select! {
                 biased;

@@ -281,5 +281,5 @@ fn old_copies_cost_no_acknowledged_write() {
 
 #[test]
 fn old_volume_causes_no_silent_loss() {
-    replay::soak("old_volume", sweep(2, 500), &[7]);
+    replay::soak("old_volume", sweep(2, 500), &[7, 412]);
 }
