@@ -523,7 +523,8 @@ impl Consensus {
             tasks.shutdown().await;
             shutdown(&inner.raft).await;
             inner.machine.close().await;
-            inner.log.flush_committed().await;
+            // After this time, closing the log completes the write.
+            drop(tokio::time::timeout(Duration::from_secs(1), inner.log.flush_committed()).await);
         })
         .await;
     }

@@ -108,7 +108,8 @@ pub fn text_reader(input: impl Read) -> impl Read {
 pub fn decode_saved(saved: &[u8]) -> io::Result<Vec<u8>> {
     let is_odd = !saved.len().is_multiple_of(2);
     let is_mixed = match saved {
-        [0xff, 0xfe, .., b'\n'] => true,
+        // In UTF-16, the other byte of a line feed is 0.
+        [0xff, 0xfe, .., b'\n'] | [0xfe, 0xff, .., 0x20..0x7f, b'\n'] => true,
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => is_odd,
         _ => false,
     };

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join;
 use octopii_rpc::{Code, Status};
 use octopii_transport::EventKind;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -111,8 +112,8 @@ impl LeaderCall<'_> {
             let log = self.network.log.clone();
             // The request can end before the disk has answered.
             self.network.endpoint.executor().spawn(async move {
-                log.flush_committed().await;
-                machine.set_divergence(Some(Divergence::LOST_WRITES)).await;
+                let marking = machine.set_divergence(Some(Divergence::LOST_WRITES));
+                join(log.flush_committed(), marking).await;
                 if let Err(error) = machine.save_backup().await {
                     tracing::warn!("{error}");
                 }

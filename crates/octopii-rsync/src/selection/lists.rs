@@ -53,7 +53,7 @@ impl Options {
                 Box::new(links::open_file(self, name.as_ref(), OFlags::RDONLY)?)
             };
             let mut content = Vec::new();
-            let room = MAX_LISTS - lists.values().map(Vec::len).sum::<usize>();
+            let room = MAX_LISTS.saturating_sub(lists.values().map(Vec::len).sum());
             if file.take(room as u64 + 1).read_to_end(&mut content)? > room {
                 return Err(io::Error::other(
                     "the file lists and filter files are larger than 128 MiB in total: split the \

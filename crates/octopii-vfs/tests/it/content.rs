@@ -31,7 +31,7 @@ fn wrong_content_is_described() {
     for (content, expected) in [
         (&b"\x1f\x8b\x08\0"[..], "gzip"),
         (b"\xff\xfea\0secret/\n", "ends in another encoding"),
-        (b"\xfe\xff\0asecrets/\n", "ends in another encoding"),
+        (b"\xfe\xff\0asecret/\n", "ends in another encoding"),
         (b"caf\xe9 = 1", "other than UTF-8"),
         (b"a\0b", "binary data"),
     ] {

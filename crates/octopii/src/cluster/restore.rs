@@ -65,8 +65,8 @@ pub enum RestoreError {
     /// Another member runs, and has a longer log than the survivor. Contains its id.
     #[error(
         "node {0} runs, and has a longer log than this node, so it can have further writes: start \
-         this node, compare both in `octopii cluster status`, then stop both and recover the one \
-         with the higher APPLIED, or else LAST LOG"
+         this node again. If the cluster still has no quorum after a minute, stop both, and \
+         recover node {0}, unless `octopii cluster status` has shown a higher APPLIED for this node"
     )]
     Behind(NodeId),
     /// A recovery cannot ask the other members whether they still work. Contains the reason.

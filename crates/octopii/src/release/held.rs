@@ -77,10 +77,13 @@ impl Guest {
         let (_, mut record) = replicator.read(name).await?;
         name.clone_into(&mut record.name);
         let (version, known) = find(&record, version)?;
-        if known.holders.is_empty() {
+        // After a recovery or a restore, a member can still be reading its copy.
+        let members = || replicator.consensus.status().members;
+        if known.holders.is_empty()
+            && members().iter().all(|it| known.troubles.contains_key(&it.id))
+        {
             let message = format!(
-                "no member has an intact copy of version {version} of {name}: publish it again. \
-                 After a restore, wait until `octopii release list` shows its copy"
+                "no member has an intact copy of version {version} of {name}: publish it again"
             );
             return Err(Status::new(Code::DataLoss, message));
         }
