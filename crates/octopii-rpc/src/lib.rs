@@ -77,6 +77,7 @@ pub mod internal;
 mod message;
 pub mod middleware;
 mod reflection;
+mod released_text;
 mod router;
 mod server;
 mod service;

@@ -1,18 +1,20 @@
 //! Exchanges the types of a method with the peer, once per connection and response type.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use octopii_transport::{Connection, StreamKind};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::Client;
 use super::attempt::CallAttempt;
+use super::capabilities::{ReflectionMethod, ServerCapabilities};
 use super::prepared::PreparedCall;
 use super::typed::TypeVersions;
-use super::typed::{AgreementCache, TypeAgreement, only_bincode};
+use super::typed::{AgreementCache, TypeAgreement};
 use crate::evolution::MethodTypes;
-use crate::reflection::{EXTENSIBLE, Layout, ProbeFn, TYPES, align_arguments};
+use crate::reflection::{EXTENSIBLE, Layout, ProbeFn, align_arguments};
 use crate::wire::body::{MAX_LAYOUT, ReaderId};
 use crate::{Bincode, Code, Codec, Encoding, MethodInfo, ResponseMetadata, Status};
 
@@ -48,7 +50,7 @@ impl Client {
                 let exchange = TypeExchange {
                     client: self,
                     connection,
-                    lacks_reflection: &agreements.lacks_reflection,
+                    capabilities: &agreements.capabilities,
                     method,
                     prepared,
                     received,
@@ -63,11 +65,11 @@ impl Client {
 }
 
 /// Asks a server for the types of one method, and compares them with those of the caller.
-struct TypeExchange<'a> {
+pub(super) struct TypeExchange<'a> {
     client: &'a Client,
     connection: &'a Connection,
-    lacks_reflection: &'a AtomicBool,
-    method: &'a str,
+    pub(super) capabilities: &'a ServerCapabilities,
+    pub(super) method: &'a str,
     prepared: &'a PreparedCall,
     /// The metadata of the peer's answer.
     received: ResponseMetadata,
@@ -78,11 +80,12 @@ impl TypeExchange<'_> {
         let (layout, needs_names) = Layout::explore(response);
         let described = Some(Bincode::encode(&layout)?).filter(|bytes| bytes.len() <= MAX_LAYOUT);
         let request = (self.method, described.unwrap_or_default());
-        let (mut schema, reader) = match self.ask(&request).await? {
-            Some(types) => types,
-            // The layout can exceed the server's limit for requests.
-            None => self.ask(&(self.method, Vec::new())).await?.unwrap_or_default(),
-        };
+        type Types = (Option<MethodInfo>, Option<ReaderId>);
+        let (mut schema, reader) =
+            match self.ask::<Types>(ReflectionMethod::Types, &request).await? {
+                Some(types) => types,
+                None => (self.ask_older_server().await?, None),
+            };
 
         let mismatch =
             schema.as_ref().and_then(|schema| self.mismatch(&layout, schema, reader.is_some()));
@@ -137,28 +140,16 @@ impl TypeExchange<'_> {
         is_older.then_some((read, types))
     }
 
-    /// Returns the refusal of a call whose response type needs names, to a method that knows only
-    /// bincode.
-    fn bincode_refusal(&self, schema: Option<&MethodInfo>) -> Option<Status> {
-        // An unknown method reports its own error.
-        if schema.is_none() && !self.lacks_reflection.load(Ordering::Relaxed) {
-            return None;
-        }
-        let method = self.method;
-        Some(only_bincode(&format!(
-            "{method:?} was not called, because bincode cannot represent its response type"
-        )))
-    }
-
-    /// Calls [`TYPES`]. Returns `None` if the peer does not offer it to this caller.
-    async fn ask(
+    /// Calls a method of reflection. Returns `None` if the peer does not offer it to this caller.
+    pub(super) async fn ask<T: DeserializeOwned>(
         &self,
-        request: &(&str, Vec<u8>),
-    ) -> Result<Option<(Option<MethodInfo>, Option<ReaderId>)>, Status> {
-        if self.lacks_reflection.load(Ordering::Relaxed) {
+        reflection: ReflectionMethod,
+        request: &(impl Serialize + Sync),
+    ) -> Result<Option<T>, Status> {
+        if self.capabilities.lacks(reflection) {
             return Ok(None);
         }
-        let method = TYPES;
+        let method = reflection.name();
         let request = &Bytes::from(Bincode::encode(request)?);
         let mut prepared = self.prepared.preceding();
         prepared.options.response_metadata = Some(self.received.clone());
@@ -172,9 +163,7 @@ impl TypeExchange<'_> {
             Err(status) if status.code.is_retryable() => return Err(status),
             Err(status) if status.code.is_outcome_unknown() => status.to_string(),
             Err(status) => {
-                // Other refusals can depend on the call.
-                self.lacks_reflection
-                    .fetch_or(status.code == Code::Unimplemented, Ordering::Relaxed);
+                self.capabilities.record_refusal(reflection, &status);
                 return Ok(None);
             }
         };

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::OnceCell;
 
+use super::capabilities::ServerCapabilities;
 use crate::codec::{Writable, arguments};
 use crate::evolution::{MethodTypes, would_lose};
 use crate::reflection::Layout;
@@ -143,8 +143,7 @@ type AgreementCell = Arc<OnceCell<Arc<TypeAgreement>>>;
 #[derive(Debug, Default)]
 pub(super) struct AgreementCache {
     methods: RwLock<BTreeMap<String, Vec<(TypeVersions, AgreementCell)>>>,
-    /// Whether the server has said that it has no reflection.
-    pub(super) lacks_reflection: AtomicBool,
+    pub(super) capabilities: ServerCapabilities,
 }
 
 impl AgreementCache {

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::raw_name;
 use crate::evolution::MethodTypes;
-use crate::reflection::{DescriptionBudget, TYPES, TypeProbes, explore};
+use crate::reflection::{DescriptionBudget, SCHEMA, TYPES, TypeProbes, explore};
 use crate::reflection::{EXTENSIBLE, KEEPS, ProbeFn};
 use crate::status::{Code, Status};
 use crate::wire::body::MethodBodies;
@@ -129,7 +129,9 @@ impl Router {
 
     fn register_reflection(&mut self) -> &mut Self {
         // Every typed call begins with the check of its types.
-        self.require(METHODS, Right::Connect).require(TYPES, Right::Connect);
+        self.require(METHODS, Right::Connect)
+            .require(SCHEMA, Right::Connect)
+            .require(TYPES, Right::Connect);
         let listed: Arc<OnceLock<MethodListing>> = Arc::default();
         let methods = Arc::clone(&listed);
         self.register(METHODS, move |_: Context, (): ()| {
@@ -150,7 +152,13 @@ impl Router {
             schema: OnceLock::new(),
         });
         listed.get_or_init(|| MethodListing { methods: methods.collect(), infos: OnceLock::new() });
-        // Not in the list: only clients of this library call this.
+        // Not in the list: only clients of this library call these.
+        let of_one = Arc::clone(&listed);
+        self.register(SCHEMA, move |_: Context, method: String| {
+            let schema =
+                of_one.get().and_then(|listed| listed.method(&method)).map(ListedMethod::schema);
+            async move { Ok(schema) }
+        });
         let of_one = Arc::clone(&listed);
         self.register(TYPES, move |context: Context, (method, response): (String, Vec<u8>)| {
             let method = of_one.get().and_then(|listed| listed.method(&method));

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{EXTRAS, ITEM, OK};
+use crate::released_text::is_draining;
 use crate::{Advice, Code, Status};
 
 const MAX_MESSAGE: usize = 4 << 10;
@@ -106,6 +107,7 @@ impl ResponseFrame {
         Some(match (advice, number) {
             (Advice::After(_), _) => status,
             (Advice::WhenFree, _) | (_, DECLINED) => status.declined(),
+            (Advice::Elsewhere, UNSAID) if is_draining(&status.message) => status.hearsay(),
             _ => status,
         })
     }

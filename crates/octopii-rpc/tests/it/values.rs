@@ -39,8 +39,8 @@ impl Link {
     }
 }
 
-/// Refuses the exchange of types.
-fn without_reflection(router: &mut Router) {
+/// Offers the reflection of 0.1.0.
+fn with_old_reflection(router: &mut Router) {
     router.with_reflection().register_raw("octopii.types", |_, _| async {
         Err(Status::new(Code::Unimplemented, "there is no such method"))
     });
@@ -107,7 +107,7 @@ async fn random_values_arrive_or_fail_in_time<T: Sample>() -> usize {
     let mut seen = Arc::default();
     let Link { client, to, .. } = &Link::new(|router| {
         seen = echo::<T>(router);
-        without_reflection(router);
+        with_old_reflection(router);
     });
     let mut failed = 0;
     for seed in 0..30 {
@@ -122,6 +122,8 @@ async fn random_values_arrive_or_fail_in_time<T: Sample>() -> usize {
                     (Code::InvalidArgument, vec![]),
                     "{value:?}: {status}"
                 );
+                let message = status.message.to_lowercase();
+                assert!(message.contains("json") || message.contains("types differ"), "{status}");
                 failed += 1;
             }
         }
@@ -144,7 +146,7 @@ async fn with_only_bincode_random_values_arrive_or_fail_before_the_handler() {
 #[simulated]
 async fn a_response_that_needs_names_prevents_a_call_without_them() {
     let Link { client, to, .. } = &Link::new(|router| {
-        without_reflection(
+        with_old_reflection(
             router.register("get", |_: Context, (): ()| async { Ok((1u8, json!(7))) }),
         );
     });
@@ -152,6 +154,27 @@ async fn a_response_that_needs_names_prevents_a_call_without_them() {
     assert!(
         status.message.contains("was not called") && status.message.contains("Json"),
         "{status}"
+    );
+}
+
+#[simulated]
+async fn the_error_of_an_old_server_for_a_json_value_gets_the_remedy() {
+    let Link { client, to, .. } = &Link::new(|router| {
+        with_old_reflection(router.register("store", |_: Context, _: Value| async { Ok(()) }));
+        router.intercept(|context| match &*context.method {
+            "store" => {
+                Err(Status::new(Code::InvalidArgument, "cannot decode: Serde(AnyNotSupported)"))
+            }
+            _ => Ok(()),
+        });
+    });
+    let status =
+        client.call::<_, ()>(to, "store", &json!({ "colour": "red" }), SOON).await.unwrap_err();
+    assert!(status.message.contains("`Encoding::Json`"), "{status}");
+    // The second call finds a lane.
+    assert_eq!(
+        client.call::<_, ()>(to, "store", &json!({ "colour": "red" }), SOON).await,
+        Err(status)
     );
 }
 

@@ -12,6 +12,7 @@ use super::pool::ServerPool;
 use super::pooled_server::{PooledServer, ServerHealth};
 use crate::client::Client;
 use crate::client::attempt::CallAttempt;
+use crate::client::capabilities::ServerCapabilities;
 use crate::client::prepared::{CallProgress, PreparedCall};
 use crate::status::dial_status;
 use crate::status::{Code, Status};
@@ -140,7 +141,11 @@ impl HealthProber {
             Err(refusal) if refusal.code != Code::Unimplemented => {
                 self.set_down(ServerHealth::Refusing, &refusal.message);
             }
-            _ => self.pool.set_health(&self.server, ServerHealth::Up, None),
+            answer => {
+                let confirms = ServerCapabilities::shows_confirmations(&answer) == Some(true);
+                self.server.record.lock().confirms_streams = confirms;
+                self.pool.set_health(&self.server, ServerHealth::Up, None);
+            }
         }
     }
 
