@@ -213,9 +213,8 @@ mod acls {
     fn acl_counts_after_a_change_on_the_way_of_a_followed_link() {
         let route = Route::new("send");
         let scene = &route.scene;
-        for version in ["v1/conf/key", "v2/conf/key"] {
-            put(scene, version, version, 0o644);
-        }
+        put(scene, "v1/conf/key", "old", 0o644);
+        put(scene, "v2/conf/key", "newer", 0o644);
         set(scene.path("v2/conf/key"), ACCESS, &acl([0, 4, 4, 4]));
         symlink("v1", scene.path("current")).unwrap();
         symlink("../current/conf", route.source("conf")).unwrap();
@@ -227,7 +226,7 @@ mod acls {
         symlink("v2", scene.path("current")).unwrap();
         succeeded(&route.run(&["-L"]));
         let copy = route.copy("conf/key");
-        assert_eq!((scene.text(&copy), mode(&copy)), ("v2/conf/key".into(), 0o600));
+        assert_eq!((scene.text(&copy), mode(&copy)), ("newer".into(), 0o600));
     }
 
     #[test]
