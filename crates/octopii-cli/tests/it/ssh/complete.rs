@@ -68,6 +68,37 @@ fn file_with_the_same_size_and_time_is_sent_if_it_has_changed() {
     }
 }
 
+/// No change on the way to the target of a link moves a ctime inside the source, or of the target.
+#[test]
+fn file_with_the_same_size_and_time_is_sent_if_a_followed_link_leads_elsewhere() {
+    for option in ["-L", "--copy-unsafe-links"] {
+        let route = Route::new("send");
+        let scene = &route.scene;
+        let exact = UNIX_EPOCH + Duration::new(1_600_000_000, 123_456_789);
+        for version in ["v1", "v2", "v3"] {
+            put_with_time(scene, scene.path(version).join("conf/key"), version, exact);
+        }
+        symlink("v1", scene.path("current")).unwrap();
+        symlink("../current/conf", route.source("conf")).unwrap();
+        symlink(scene.path("current/conf/key"), route.source("key")).unwrap();
+        let copy = || {
+            // A change counts as seen only if it is older than the walk by a tick of the clock.
+            std::thread::sleep(Duration::from_millis(100));
+            succeeded(&route.run(&[option]));
+            ["conf/key", "key"].map(|name| scene.text(route.copy(name)))
+        };
+        assert_eq!(copy(), ["v1"; 2], "{option}");
+
+        fs::remove_file(scene.path("current")).unwrap();
+        symlink("v2", scene.path("current")).unwrap();
+        assert_eq!(copy(), ["v2"; 2], "{option}");
+
+        fs::rename(scene.path("v2"), scene.path("old")).unwrap();
+        fs::rename(scene.path("v3"), scene.path("v2")).unwrap();
+        assert_eq!(copy(), ["v3"; 2], "{option}");
+    }
+}
+
 #[test]
 fn older_build_in_the_place_of_the_source_is_sent() {
     let route = Route::new("send");

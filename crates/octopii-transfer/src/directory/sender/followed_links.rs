@@ -8,12 +8,15 @@
 use std::borrow::Cow;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{Attributes, DirHandle, DirLayer, EntryKind, Status, Vfs, VfsDir};
+use octopii_vfs::{Attributes, DirHandle, DirLayer, EntryKind, Status, Timestamp, Vfs, VfsDir};
 
 use crate::plan::copy_links::CopyLinks;
+
+/// Maximum number of links on the way to one target, as in Linux.
+const MAX_LINKS: usize = 40;
 
 /// A directory with followed links. All methods block.
 #[derive(Debug)]
@@ -118,8 +121,9 @@ impl FollowedLinks {
             let target = PathBuf::from(self.top.read_link(below_top(&real))?);
             if (self.follows)(&Link { below_followed: &below_followed, target: &target }) {
                 followed.push(real.clone());
-                linked = linked.max(found.changed);
-                real = self.follow(&real, &in_view, &followed)?;
+                let link = std::mem::take(&mut real);
+                real = self.follow(&link, &in_view, &followed)?;
+                linked = linked.max(self.last_redirection(&link)?);
                 below_followed.clear();
             }
         }
@@ -149,6 +153,44 @@ impl FollowedLinks {
             return Err(broken("leads to a directory above it", true));
         }
         Ok(target)
+    }
+
+    /// Returns the latest time at which `link` has probably begun to lead elsewhere: when a link on
+    /// the way to its target was made, or a directory on that way was renamed. Neither changes the
+    /// ctime of the target.
+    fn last_redirection(&self, link: &Path) -> io::Result<Option<Timestamp>> {
+        let mut latest = None;
+        let mut links = 0;
+        let mut real = link.parent().unwrap_or(link).to_owned();
+        let mut rest = PathBuf::from(link.file_name().unwrap_or_default());
+
+        loop {
+            let mut components = rest.components();
+            let Some(next) = components.next() else { return Ok(latest) };
+            let mut behind = components.as_path().to_owned();
+            match next {
+                Component::CurDir => {}
+                Component::ParentDir => _ = real.pop(),
+                Component::RootDir | Component::Prefix(_) => real.push(next),
+                Component::Normal(name) => {
+                    real.push(name);
+                    let found = self.top.status(below_top(&real))?;
+                    if found.attributes.kind == EntryKind::Link {
+                        links += 1;
+                        if links > MAX_LINKS {
+                            return Err(io::Error::other("too many levels of symbolic links"));
+                        }
+                        latest = latest.max(found.changed);
+                        behind = PathBuf::from(self.top.read_link(below_top(&real))?).join(behind);
+                        real.pop();
+                    } else if found.changed != Some(found.attributes.modified) {
+                        // Unlike a new entry, a rename does not move the modification time too.
+                        latest = latest.max(found.changed);
+                    }
+                }
+            }
+            rest = behind;
+        }
     }
 }
 
