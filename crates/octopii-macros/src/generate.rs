@@ -166,7 +166,7 @@ fn call(service: &Service, method: &Method) -> TokenStream {
     }
 }
 
-/// Returns the name on the wire. It keeps the `r#` of a raw identifier, because released servers
+/// Returns the name on the wire. It keeps the `r#` of a raw identifier, because servers of 0.1.6
 /// know only that form.
 fn full_name(service: &Service, method: &Method) -> TokenStream {
     let service = &service.name;

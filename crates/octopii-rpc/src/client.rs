@@ -2,13 +2,9 @@
 //!
 //! A unary call passes these modules in order: `unary`, `retry` or `balance`, `attempt`, and then
 //! `lane` or `own_stream`. A stream passes `stream`, `supervised`, `open` and `response_reader`.
-//!
-//! `capabilities` finds out what a server supports, and `compat` has the fallbacks for older ones.
 
 mod attempt;
 mod balance;
-mod capabilities;
-mod compat;
 mod halves;
 mod lane;
 pub(crate) mod layers;

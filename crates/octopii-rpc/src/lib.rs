@@ -77,7 +77,6 @@ pub mod internal;
 mod message;
 pub mod middleware;
 mod reflection;
-mod released_text;
 mod router;
 mod server;
 mod service;

@@ -43,12 +43,9 @@ use crate::codec::{CodecError, SelfDescribing};
 /// `Vec<MethodInfo>`.
 pub const METHODS: &str = "octopii.methods";
 
-/// Method that returns the `Option<MethodInfo>` of one method, with its types as in bincode.
-/// Clients compare their own types with them.
-pub(crate) const SCHEMA: &str = "octopii.schema";
-
-/// Like [`SCHEMA`], but also takes the caller's response type as an encoded [`Layout`]. Returns the
-/// id of that type too, if the method is typed.
+/// Method that returns the `Option<MethodInfo>` of one method, with its types as in bincode. Also
+/// takes the caller's response type as an encoded [`Layout`], and returns its id if the method is
+/// typed.
 pub(crate) const TYPES: &str = "octopii.types";
 
 /// Takes a method, one of its responses, and the part of it that the caller's type keeps. Fails if
@@ -155,7 +152,7 @@ pub fn describe<T: DeserializeOwned>() -> (Vec<TypeInfo>, u32) {
     (types.into_vec(), root)
 }
 
-/// Compares a request with a method from [`SCHEMA`].
+/// Compares a request with a method from [`TYPES`].
 pub(crate) fn request_fits(
     method: &MethodInfo,
     request: &dyn Writable,
@@ -189,7 +186,7 @@ impl Layout {
         value::fit(TypeTable(&self.types), self.root, response, "the response")
     }
 
-    /// Returns the type `root` of a method from [`SCHEMA`], if the peer has described it.
+    /// Returns the type `root` of a method from [`TYPES`], if the peer has described it.
     pub(crate) fn of_peer(method: &MethodInfo, root: Option<u32>) -> Option<Self> {
         root.map(|root| Self { types: method.types.clone(), root })
     }
@@ -213,7 +210,7 @@ impl Layout {
         SelfDescribing::narrow(value, &self.types, self.root).map(|(narrowed, _)| narrowed)
     }
 
-    /// Compares this type with the response of a method from [`SCHEMA`].
+    /// Compares this type with the response of a method from [`TYPES`].
     pub(crate) fn compare(&self, method: &MethodInfo) -> Result<(), TypeMismatch> {
         compare::compare(TypeTable(&self.types), self.root, method)
     }

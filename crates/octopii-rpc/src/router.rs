@@ -18,7 +18,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::codec::{ReencodeFn, reencode};
-use crate::reflection::{SCHEMA, TYPES, TypeProbes, brief_type_name};
+use crate::reflection::{TYPES, TypeProbes, brief_type_name};
 use crate::router::compute_score::ComputeScore;
 use crate::wire::body::{BodyFormat, MethodBodies};
 use crate::{Body, Code, Context, Encoding, MethodInfo, Reply, Request, Requests, Shape, Status};
@@ -236,7 +236,7 @@ impl Router {
         match self.classifier {
             None => WorkClass::Application,
             // A typed call of any class begins with one of these. They answer at once.
-            Some(_) if method == TYPES || method == SCHEMA => WorkClass::Control,
+            Some(_) if method == TYPES => WorkClass::Control,
             Some(classify) => classify(method),
         }
     }

@@ -25,15 +25,13 @@
 ///
 /// A method can also gain arguments of an `Option` type at its end, if the others keep their names.
 /// An older server takes the call while they are `None`, and a newer one gets `None` from an older
-/// caller. The caller needs Octopii 0.1.4 for that, or with JSON the server. JSON cannot say
-/// whether an array is the only argument or several, so an older caller with such a request is
-/// refused. So is an object with a key that names an argument.
+/// caller. JSON cannot say whether an array is the only argument or several, so an older caller
+/// with such a request is refused. So is an object with a key that names an argument.
 ///
 /// In a `pub extensible mod`, an older caller skips such a field of a response instead, unless that
 /// would merge two keys of a map or a set. It reads a new variant as the one with
 /// `#[serde(other)]`. Leave the word out if callers write responses back, because they would erase
-/// the field. The word of the server counts, and that of the caller if the server cannot say, as
-/// before 0.1.3.
+/// the field. The word of the server counts, and that of the caller if the server cannot say.
 ///
 /// If the new variant has content, serde accepts `#[serde(other)]` only in an enum with
 /// `#[serde(tag = "…")]` and without `content`.

@@ -226,17 +226,6 @@ impl Status {
         mark::is_declined(&self.details)
     }
 
-    /// Marks a status with the sentence of a released server that drains. A handler of 0.1.0 can
-    /// have passed it on.
-    pub(crate) fn hearsay(self) -> Self {
-        if self.details.is_empty() { Self { details: mark::hearsay(), ..self } } else { self }
-    }
-
-    /// Takes [hearsay](Self::hearsay) as proof.
-    pub(crate) fn believed(self) -> Self {
-        if mark::is_hearsay(&self.details) { self.declined() } else { self }
-    }
-
     /// Converts a failure after the start of a handler, so that it does not claim that nothing was
     /// executed.
     pub(crate) fn after_start(self) -> Self {

@@ -68,7 +68,7 @@ pub(crate) struct ConnectionState {
     pub(crate) credit: Arc<FlowCredit>,
     receive_window: AtomicU32,
     slots: OnceLock<StreamSlots>,
-    /// Limit of open streams for a peer that does not state its own.
+    /// Limit of open streams if one is opened before the welcome of the peer has arrived.
     assumed_streams: u32,
     // 0 until the instance of the peer is known.
     instance: AtomicU64,
@@ -156,7 +156,7 @@ impl Connection {
             ),
             receive_window: AtomicU32::new(limits.initial_window()),
             slots: OnceLock::new(),
-            assumed_streams: limits.assumed_streams(),
+            assumed_streams: limits.streams_per_connection,
             instance: AtomicU64::new(0),
             doubted_below: watch::Sender::new(0),
             redialling: tokio::sync::Mutex::default(),

@@ -100,9 +100,11 @@ pub enum ConnectError {
         addr: SocketAddr,
         /// Reason for the rejection.
         reason: String,
+        /// Whether the peer says that this side is revoked. The peer has not proved that.
+        claims_revocation: bool,
     },
     /// The peer uses another protocol version. Another attempt will not help.
-    #[error("{0} uses another protocol version: run the same version of Octopii on both nodes")]
+    #[error("{0} uses another protocol version, because one of the two nodes {RUNS_OLDER_VERSION}")]
     WireVersion(SocketAddr),
     /// The host name cannot be resolved.
     #[error("{host} cannot be found: {reason}; check the host name")]
@@ -151,6 +153,10 @@ pub enum ConnectError {
     #[error("this endpoint has been closed")]
     EndpointClosed,
 }
+
+/// The end of an error about a peer that lacks a part of a protocol.
+pub const RUNS_OLDER_VERSION: &str =
+    "runs an older version of Octopii: upgrade it, to 0.1.6 first if it is older than that";
 
 /// Lets functions take any type that converts to an address, with or without parsing.
 impl From<Infallible> for ConnectError {

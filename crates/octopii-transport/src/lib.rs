@@ -36,7 +36,6 @@ mod limits;
 mod monitor;
 mod options;
 mod pool;
-mod released_text;
 mod socket;
 mod work_class;
 

@@ -74,19 +74,7 @@ pub struct Limits {
     pub send_window: u64,
 }
 
-const DEFAULT_STREAMS: u32 = 1664;
-
 impl Limits {
-    /// Returns the limit of streams that is assumed for a peer of version 0.1.0, which does not
-    /// state its own: the default of that version, or the setting of this node.
-    pub(crate) fn assumed_streams(&self) -> u32 {
-        if self.streams_per_connection == DEFAULT_STREAMS {
-            1024
-        } else {
-            self.streams_per_connection
-        }
-    }
-
     /// Returns the window with which every connection starts.
     pub(crate) fn initial_window(&self) -> u32 {
         self.connection_window.min(self.stream_window.saturating_mul(2))
@@ -103,27 +91,12 @@ impl Default for Limits {
             joins: 16,
             connections: 4096,
             connections_per_peer: 64,
-            streams_per_connection: DEFAULT_STREAMS,
+            streams_per_connection: 1664,
             stream_header_timeout: Duration::from_secs(5),
             accept_queue: 1024,
             stream_window: 16 << 20,
             connection_window: 416 << 20,
             send_window: 64 << 20,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// With a higher guess, the calls of this node could take the streams that consensus needs.
-    #[test]
-    fn a_peer_that_states_no_limit_is_assumed_to_have_its_own_default() {
-        assert_eq!(Limits::default().assumed_streams(), 1024);
-        assert_eq!(
-            Limits { streams_per_connection: 4000, ..Limits::default() }.assumed_streams(),
-            4000
-        );
     }
 }

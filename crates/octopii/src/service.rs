@@ -21,7 +21,7 @@ use octopii_rpc::internal::dial_status;
 use octopii_rpc::{
     Advice, Bincode, Client as RpcClient, ClientOptions, Code, Codec, Context, Status, StreamKind,
 };
-use octopii_transport::internal::{WorkClass, claims_revocation};
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{
     Address, ConnectError, Connection, Endpoint, NodeId, PeerIdentity, PeerRole, Right,
 };
@@ -418,8 +418,9 @@ pub(crate) fn expect_member(
     let unavailable = |reason: String| Status::new(Code::Unavailable, reason).nested();
     let connection = connected.map_err(|error| {
         let status = dial_status(endpoint, &error).nested();
+        let is_claimed = matches!(error, ConnectError::NotTrusted { claims_revocation: true, .. });
         DialError {
-            claims_revocation: status.code == Code::Unavailable && claims_revocation(&error),
+            claims_revocation: status.code == Code::Unavailable && is_claimed,
             is_untrusted: matches!(error, ConnectError::NotTrusted { .. }),
             status,
         }

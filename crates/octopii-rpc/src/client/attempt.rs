@@ -40,12 +40,9 @@ impl<'a> CallAttempt<'a> {
     }
 
     async fn connect_and_send(&self, addr: &Address, waited: bool) -> Result<Bytes, Status> {
-        let (connection, agreement, named) = self.connect(addr).await.map_err(Status::declined)?;
+        let (connection, _, named) = self.connect(addr).await.map_err(Status::declined)?;
         let attempt = CallAttempt { request: named.as_ref().unwrap_or(self.request), ..*self };
-        attempt
-            .in_turn(&connection, waited)
-            .await
-            .map_err(|status| TypeAgreement::explain(agreement.as_deref(), status))
+        attempt.in_turn(&connection, waited).await
     }
 
     /// Connects and agrees on the types. Also returns the request with names, if the peer needs
@@ -91,9 +88,7 @@ impl<'a> CallAttempt<'a> {
         if let Some(types) = types {
             let check = |agreement: &Arc<TypeAgreement>| {
                 prepared.set_terms(agreement.reader, agreement.is_extensible);
-                types
-                    .needs_names(agreement)
-                    .map(|needs_names| needs_names || agreement.is_doubtful())
+                types.needs_names(agreement)
             };
             match connection.attached::<AgreementCache>()?.known(
                 method,

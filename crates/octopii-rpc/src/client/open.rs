@@ -3,10 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use octopii_transport::{Address, Connection, SendStream};
+use octopii_transport::{Address, SendStream};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -17,13 +16,11 @@ use super::halves::{RawResponses, RawSender};
 use super::options::CallOptions;
 use super::prepared::CallProgress;
 use super::response_reader::{ResponseReader, StreamStage};
-use super::typed::AgreementCache;
 use super::unary::BorrowedCall;
 use super::unknown_fields::UnknownFieldFallback;
 use crate::call::span;
 use crate::shape::Shape;
 use crate::status::{Code, Status};
-use crate::wire::PROBE;
 
 /// What the opening of a stream reports while it goes on.
 #[derive(Default)]
@@ -141,7 +138,7 @@ impl StreamAttempt<'_> {
         addr: Address,
         choice: Option<ChosenServer>,
     ) -> Result<(SendStream, ResponseReader), Status> {
-        let confirms = choice.as_ref().map(|choice| choice.confirms_streams);
+        let confirms = choice.is_some() || self.progress.has_layers;
         let (send, mut reader) = self.send(&addr, confirms).await?;
         if choice.is_some() {
             // Once the caller sends requests, no other server could get them.
@@ -161,20 +158,16 @@ impl StreamAttempt<'_> {
         Ok((send, reader))
     }
 
-    /// `confirms` is whether the server confirms streams, if that is known.
+    /// With `confirms`, the server says when it has taken the stream.
     async fn send(
         self,
         addr: &Address,
-        confirms: Option<bool>,
+        confirms: bool,
     ) -> Result<(SendStream, ResponseReader), Status> {
         let CallAttempt { client, method, request, prepared, .. } = self.attempt;
         let received = prepared.fresh_metadata().cloned();
         let (connection, agreement, named) =
             self.attempt.connect(addr).await.map_err(Status::declined)?;
-        let confirms = match confirms {
-            Some(confirms) => confirms,
-            None => self.progress.has_layers && self.confirms_streams(&connection).await,
-        };
 
         prepared.wants_confirmation.store(confirms, Relaxed);
         prepared.progress.may_be_sent();
@@ -197,16 +190,5 @@ impl StreamAttempt<'_> {
             unjudged: None,
         };
         Ok((send, reader))
-    }
-
-    /// Finds out with a probe, once for each connection.
-    async fn confirms_streams(self, connection: &Connection) -> bool {
-        let prepared = &self.attempt.prepared.preceding();
-        let request = &Bytes::new();
-        let probe = CallAttempt { method: PROBE, request, prepared, types: None, ..self.attempt };
-
-        let uncached = AgreementCache::default();
-        let capabilities = &connection.attached().unwrap_or(&uncached).capabilities;
-        capabilities.confirms_streams(|| probe.exchange(connection)).await
     }
 }

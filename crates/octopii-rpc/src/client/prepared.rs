@@ -100,7 +100,7 @@ impl PreparedCall {
 
     /// Converts the status of a failed attempt to that of the call.
     pub(super) fn failed(&self, status: Status) -> Status {
-        self.progress.failed(self.recognize_older_refusal(status))
+        self.progress.failed(status)
     }
 
     /// Returns whether `status` comes from a full server, and the call waits for room there.

@@ -69,7 +69,7 @@ impl ResponseReader {
         match self.first.take() {
             Some(ResponseFrame::Failed(status)) if counts(&status) => {
                 self.judge(Some(&status));
-                Err(TypeAgreement::explain(self.agreement.as_deref(), status))
+                Err(status)
             }
             other => {
                 self.first = other;
@@ -125,9 +125,7 @@ impl ResponseReader {
             ResponseFrame::Item(body) if !self.is_single => Ok(Some(body)),
             ResponseFrame::Done(body) if self.is_single => Ok(Some(body)),
             ResponseFrame::Done(_) => Ok(None),
-            ResponseFrame::Failed(status) => {
-                Err(TypeAgreement::explain(self.agreement.as_deref(), status))
-            }
+            ResponseFrame::Failed(status) => Err(status),
             ResponseFrame::Item(_) | ResponseFrame::Extras(_) => Err(Status::new(
                 Code::Unknown,
                 "the server broke the RPC protocol: its response does not fit this kind of call \

@@ -3,18 +3,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_transport::internal::RUNS_OLDER_VERSION;
 use octopii_transport::{Connection, StreamKind};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::Client;
 use super::attempt::CallAttempt;
-use super::capabilities::{ReflectionMethod, ServerCapabilities};
 use super::prepared::PreparedCall;
 use super::typed::TypeVersions;
-use super::typed::{AgreementCache, TypeAgreement};
+use super::typed::{AgreementCache, TypeAgreement, only_bincode};
 use crate::evolution::MethodTypes;
-use crate::reflection::{EXTENSIBLE, Layout, ProbeFn, align_arguments};
+use crate::reflection::{EXTENSIBLE, Layout, ProbeFn, TYPES, align_arguments};
 use crate::wire::body::{MAX_LAYOUT, ReaderId};
 use crate::{Bincode, Code, Codec, Encoding, MethodInfo, ResponseMetadata, Status};
 
@@ -47,14 +45,8 @@ impl Client {
             Some(agreement) => agreement,
             None => {
                 let received = ResponseMetadata::new();
-                let exchange = TypeExchange {
-                    client: self,
-                    connection,
-                    capabilities: &agreements.capabilities,
-                    method,
-                    prepared,
-                    received,
-                };
+                let exchange =
+                    TypeExchange { client: self, connection, method, prepared, received };
                 let cell = agreements.cell(method, self.versions(response));
                 Arc::clone(Box::pin(cell.get_or_try_init(|| exchange.agree(response))).await?)
             }
@@ -65,11 +57,10 @@ impl Client {
 }
 
 /// Asks a server for the types of one method, and compares them with those of the caller.
-pub(super) struct TypeExchange<'a> {
+struct TypeExchange<'a> {
     client: &'a Client,
     connection: &'a Connection,
-    pub(super) capabilities: &'a ServerCapabilities,
-    pub(super) method: &'a str,
+    method: &'a str,
     prepared: &'a PreparedCall,
     /// The metadata of the peer's answer.
     received: ResponseMetadata,
@@ -80,18 +71,23 @@ impl TypeExchange<'_> {
         let (layout, needs_names) = Layout::explore(response);
         let described = Some(Bincode::encode(&layout)?).filter(|bytes| bytes.len() <= MAX_LAYOUT);
         let request = (self.method, described.unwrap_or_default());
-        type Types = (Option<MethodInfo>, Option<ReaderId>);
-        let (mut schema, reader) =
-            match self.ask::<Types>(ReflectionMethod::Types, &request).await? {
-                Some(types) => types,
-                None => (self.ask_older_server().await?, None),
-            };
+        let (mut schema, reader) = match self.ask(&request).await? {
+            Some(types) => types,
+            // The layout can exceed the server's limit for requests.
+            None => self.ask(&(self.method, Vec::new())).await?.unwrap_or_default(),
+        };
 
         let mismatch =
             schema.as_ref().and_then(|schema| self.mismatch(&layout, schema, reader.is_some()));
         let refusal = match mismatch {
             Some(message) => Some(Status::new(Code::InvalidArgument, message)),
-            None if needs_names && reader.is_none() => self.bincode_refusal(schema.as_ref()),
+            // An unknown method reports its own error.
+            None if needs_names && reader.is_none() && schema.is_some() => {
+                Some(only_bincode(&format!(
+                    "{:?} was not called, because bincode cannot represent its response type",
+                    self.method
+                )))
+            }
             None => None,
         };
 
@@ -140,16 +136,12 @@ impl TypeExchange<'_> {
         is_older.then_some((read, types))
     }
 
-    /// Calls a method of reflection. Returns `None` if the peer does not offer it to this caller.
-    pub(super) async fn ask<T: DeserializeOwned>(
+    /// Calls [`TYPES`]. Returns `None` if the peer refuses this request.
+    async fn ask(
         &self,
-        reflection: ReflectionMethod,
-        request: &(impl Serialize + Sync),
-    ) -> Result<Option<T>, Status> {
-        if self.capabilities.lacks(reflection) {
-            return Ok(None);
-        }
-        let method = reflection.name();
+        request: &(&str, Vec<u8>),
+    ) -> Result<Option<(Option<MethodInfo>, Option<ReaderId>)>, Status> {
+        let method = TYPES;
         let request = &Bytes::from(Bincode::encode(request)?);
         let mut prepared = self.prepared.preceding();
         prepared.options.response_metadata = Some(self.received.clone());
@@ -162,10 +154,13 @@ impl TypeExchange<'_> {
             },
             Err(status) if status.code.is_retryable() => return Err(status),
             Err(status) if status.code.is_outcome_unknown() => status.to_string(),
-            Err(status) => {
-                self.capabilities.record_refusal(reflection, &status);
-                return Ok(None);
+            // Without the check, the handler could run with another value.
+            Err(status) if status.code == Code::Unimplemented => {
+                let method = self.method;
+                let message = format!("{method:?} was not called: the server {RUNS_OLDER_VERSION}");
+                return Err(Status::new(Code::Unimplemented, message));
             }
+            Err(_) => return Ok(None),
         };
         let message = format!(
             "{:?} was not called, because the server's description of its types did not arrive: \

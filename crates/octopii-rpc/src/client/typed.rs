@@ -10,7 +10,6 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::OnceCell;
 
-use super::capabilities::ServerCapabilities;
 use crate::codec::{Writable, arguments};
 use crate::evolution::{MethodTypes, would_lose};
 use crate::reflection::Layout;
@@ -143,7 +142,6 @@ type AgreementCell = Arc<OnceCell<Arc<TypeAgreement>>>;
 #[derive(Debug, Default)]
 pub(super) struct AgreementCache {
     methods: RwLock<BTreeMap<String, Vec<(TypeVersions, AgreementCell)>>>,
-    pub(super) capabilities: ServerCapabilities,
 }
 
 impl AgreementCache {

@@ -1,9 +1,8 @@
 //! Reads a response with fields that the caller does not know.
 //!
 //! A server removes such fields if the description of the caller's type shows their absence. It
-//! cannot inside a tagged enum or a flattened struct, and a server before 0.1.3 never does. The
-//! caller then finds out what it keeps, and asks whether that suffices, unless the server has
-//! said that its service is extensible.
+//! cannot inside a tagged enum or a flattened struct. The caller then finds out what it keeps, and
+//! asks whether that suffices, unless the server has said that its service is extensible.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

@@ -15,9 +15,7 @@ pub(crate) fn align_arguments(
     probe: ProbeFn,
 ) -> Option<usize> {
     let count = method.arguments.len();
-    // Before 0.1.3, an argument that is called like a keyword was listed with its `r#`.
-    let names = method.arguments.iter().map(|name| name.trim_start_matches("r#"));
-    let begin_alike = names.zip(own).all(|(name, own)| name == *own);
+    let begin_alike = method.arguments.iter().zip(own).all(|(name, own)| name == own);
     if count == own.len() || !begin_alike {
         return None;
     }

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::raw_name;
 use crate::evolution::MethodTypes;
-use crate::reflection::{DescriptionBudget, SCHEMA, TYPES, TypeProbes, explore};
+use crate::reflection::{DescriptionBudget, TYPES, TypeProbes, explore};
 use crate::reflection::{EXTENSIBLE, KEEPS, ProbeFn};
 use crate::status::{Code, Status};
 use crate::wire::body::MethodBodies;
@@ -101,8 +101,8 @@ impl Router {
     /// - The check refuses other types, a field with data or a variant that the receiver does not
     ///   have, a new name without `#[serde(alias)]`, moved fields of a request, and an omitted
     ///   field of a tuple.
-    /// - The check skips raw bytes, and peers without reflection. In JSON, it only refuses the
-    ///   unknown fields of a request, outside the types that reflection does not see into.
+    /// - The check skips raw bytes. In JSON, it only refuses the unknown fields of a request,
+    ///   outside the types that reflection does not see into.
     ///
     /// Without [`service!`](crate::service!) or [`describe_response`](Self::describe_response), a
     /// client does not know the type of the response in advance. A response that does not fit then
@@ -129,9 +129,7 @@ impl Router {
 
     fn register_reflection(&mut self) -> &mut Self {
         // Every typed call begins with the check of its types.
-        self.require(METHODS, Right::Connect)
-            .require(SCHEMA, Right::Connect)
-            .require(TYPES, Right::Connect);
+        self.require(METHODS, Right::Connect).require(TYPES, Right::Connect);
         let listed: Arc<OnceLock<MethodListing>> = Arc::default();
         let methods = Arc::clone(&listed);
         self.register(METHODS, move |_: Context, (): ()| {
@@ -152,13 +150,7 @@ impl Router {
             schema: OnceLock::new(),
         });
         listed.get_or_init(|| MethodListing { methods: methods.collect(), infos: OnceLock::new() });
-        // Not in the list: only clients of this library call these.
-        let of_one = Arc::clone(&listed);
-        self.register(SCHEMA, move |_: Context, method: String| {
-            let schema =
-                of_one.get().and_then(|listed| listed.method(&method)).map(ListedMethod::schema);
-            async move { Ok(schema) }
-        });
+        // Not in the list: only clients of this library call this.
         let of_one = Arc::clone(&listed);
         self.register(TYPES, move |context: Context, (method, response): (String, Vec<u8>)| {
             let method = of_one.get().and_then(|listed| listed.method(&method));
@@ -222,8 +214,7 @@ impl ListedMethod {
         let Some(bodies) = &self.bodies else { return (Some(schema), None) };
         let (reader, is_version) = bodies.add_reader(response);
         if is_version {
-            // The caller need not compare the types again. Before 0.1.3, it would refuse any other
-            // number of fields.
+            // The caller need not compare the types again.
             schema.response = None;
         }
         (Some(schema), Some(reader))

@@ -20,7 +20,6 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, SetOnce};
 use tokio::time::timeout;
 
-use crate::released_text::DRAINING;
 use crate::{Advice, Code, ServerOptions, Status};
 
 /// Calls of a [`Server`](crate::Server) since its start.
@@ -410,7 +409,8 @@ impl AdmissionControl {
 
 /// Returns the refusal of a server that has stopped new calls.
 pub(super) fn draining() -> Status {
-    Status::new(Code::Unavailable, DRAINING).with_advice(Advice::Elsewhere)
+    Status::new(Code::Unavailable, "this node is shutting down: call another node")
+        .with_advice(Advice::Elsewhere)
 }
 
 impl AdmissionState {

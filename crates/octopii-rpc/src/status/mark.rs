@@ -17,9 +17,6 @@ static REVOKED: [u8; 2] = [1; 2];
 /// The same for the details of an attempt that has reached no handler.
 static DECLINED: [u8; 2] = [2; 2];
 
-/// The same for the refusal of a released server that drains, which is known only by its sentence.
-static HEARSAY: [u8; 2] = [3; 2];
-
 /// Addresses of all marked details that are not empty. Only few statuses have such details.
 static ADDRESSES: Mutex<BTreeSet<usize>> = Mutex::new(BTreeSet::new());
 
@@ -75,14 +72,6 @@ pub(super) fn declined() -> Bytes {
 
 pub(super) fn is_declined(details: &[u8]) -> bool {
     details.as_ptr() == DECLINED[1..].as_ptr()
-}
-
-pub(super) fn hearsay() -> Bytes {
-    Bytes::from_static(&HEARSAY[1..1])
-}
-
-pub(super) fn is_hearsay(details: &[u8]) -> bool {
-    details.as_ptr() == HEARSAY[1..].as_ptr()
 }
 
 #[cfg(test)]

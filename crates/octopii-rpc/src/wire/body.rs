@@ -208,8 +208,7 @@ impl MethodBodies {
 
 /// Remedy for a value that needs names, in a call that cannot have them.
 pub(crate) const ONLY_BINCODE: &str = "This call uses bincode. To avoid bincode, use \
-    `Encoding::Json`, or make a typed call to a typed method with reflection enabled. The second \
-    option needs Octopii 0.1.1 or later on both nodes";
+    `Encoding::Json`, or make a typed call to a typed method";
 
 fn unsent(cause: impl std::fmt::Display) -> Status {
     Status::new(

@@ -5,7 +5,6 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{EXTRAS, ITEM, OK};
-use crate::released_text::is_draining;
 use crate::{Advice, Code, Status};
 
 const MAX_MESSAGE: usize = 4 << 10;
@@ -14,7 +13,7 @@ const MAX_DETAILS: usize = 64 << 10;
 pub(crate) const RESPONSE_OVERHEAD: usize = 1 + 1 + 4 + 2 + MAX_MESSAGE + MAX_DETAILS;
 
 /// In place of the time of `Advice::After`, a failure with other advice says whether it has reached
-/// a handler. Released servers send `UNSAID`, and released callers ignore the number.
+/// a handler.
 const UNSAID: u32 = 0;
 const DECLINED: u32 = 1;
 const HANDLED: u32 = 2;
@@ -107,7 +106,6 @@ impl ResponseFrame {
         Some(match (advice, number) {
             (Advice::After(_), _) => status,
             (Advice::WhenFree, _) | (_, DECLINED) => status.declined(),
-            (Advice::Elsewhere, UNSAID) if is_draining(&status.message) => status.hearsay(),
             _ => status,
         })
     }

@@ -39,13 +39,6 @@ impl Link {
     }
 }
 
-/// Offers the reflection of 0.1.0.
-fn with_old_reflection(router: &mut Router) {
-    router.with_reflection().register_raw("octopii.types", |_, _| async {
-        Err(Status::new(Code::Unimplemented, "there is no such method"))
-    });
-}
-
 /// Registers methods that return their requests. Returns the requests that they have received.
 fn echo<T: Sample>(router: &mut Router) -> Arc<Mutex<Vec<T>>> {
     let seen = Arc::<Mutex<Vec<T>>>::default();
@@ -102,53 +95,40 @@ async fn random_values_arrive_in_calls_of_every_shape() {
     for_each_sample!(check);
 }
 
-/// Returns the number of values that have failed.
-async fn random_values_arrive_or_fail_in_time<T: Sample>() -> usize {
+#[simulated]
+async fn a_server_without_the_exchange_of_types_gets_no_typed_call() {
     let mut seen = Arc::default();
     let Link { client, to, .. } = &Link::new(|router| {
-        seen = echo::<T>(router);
-        with_old_reflection(router);
+        seen = echo::<External>(router);
+        router.with_reflection().register_raw("octopii.types", |_, _| async {
+            Err(Status::new(Code::Unimplemented, "there is no such method"))
+        });
     });
-    let mut failed = 0;
-    for seed in 0..30 {
-        let value = T::random(&mut StdRng::seed_from_u64(seed));
-        let outcome = client.call::<T, T>(to, "once", &value, SOON).await;
-        let seen = std::mem::take(&mut *seen.lock().unwrap());
-        match outcome {
-            Ok(back) => assert_eq!((back, seen), (value.clone(), vec![value]), "seed {seed}"),
-            Err(status) => {
-                assert_eq!(
-                    (status.code, seen),
-                    (Code::InvalidArgument, vec![]),
-                    "{value:?}: {status}"
-                );
-                let message = status.message.to_lowercase();
-                assert!(message.contains("json") || message.contains("types differ"), "{status}");
-                failed += 1;
-            }
-        }
-    }
-    failed
+    let status = client.call::<_, External>(to, "once", &External::Deposit(7), SOON).await;
+    let status = status.unwrap_err();
+    assert_eq!(status.code, Code::Unimplemented);
+    assert!(status.message.contains("upgrade it, to 0.1.6 first"), "{status}");
+    assert_eq!(*seen.lock().unwrap(), []);
 }
 
 #[simulated]
-async fn with_only_bincode_random_values_arrive_or_fail_before_the_handler() {
-    macro_rules! check {
-        ($type:ty) => {
-            Box::pin(random_values_arrive_or_fail_in_time::<$type>()).await
-        };
-    }
-    for_each_sample!(check);
-    assert!((1..30).contains(&check!(Order)));
-    assert!((1..30).contains(&check!(Vec<Pair>)));
+async fn types_are_checked_although_their_description_exceeds_the_limit_of_requests() {
+    let (a, b) = pair();
+    let options = ServerOptions { max_request: 32, ..ServerOptions::default() };
+    let _server = serve(&b, options, |router| {
+        router.register("get", |_: Context, _: u64| async { Ok(order_without_discount()) });
+    });
+    let client = Client::new(&a, StreamKind::Rpc);
+    let to = b.local_addr();
+    assert_eq!(client.call(to, "get", &7u64, SOON).await, Ok(order_without_discount()));
+    let status = client.call::<_, Order>(to, "get", &7i32, SOON).await.unwrap_err();
+    assert_eq!(status.code, Code::InvalidArgument, "{status}");
 }
 
 #[simulated]
-async fn a_response_that_needs_names_prevents_a_call_without_them() {
+async fn a_response_that_needs_names_prevents_a_call_of_a_raw_handler() {
     let Link { client, to, .. } = &Link::new(|router| {
-        with_old_reflection(
-            router.register("get", |_: Context, (): ()| async { Ok((1u8, json!(7))) }),
-        );
+        router.register_raw("get", |_, body| async { Ok(body) });
     });
     let status = client.call::<_, (u8, Value)>(to, "get", &(), SOON).await.unwrap_err();
     assert!(
@@ -157,28 +137,6 @@ async fn a_response_that_needs_names_prevents_a_call_without_them() {
     );
 }
 
-#[simulated]
-async fn the_error_of_an_old_server_for_a_json_value_gets_the_remedy() {
-    let Link { client, to, .. } = &Link::new(|router| {
-        with_old_reflection(router.register("store", |_: Context, _: Value| async { Ok(()) }));
-        router.intercept(|context| match &*context.method {
-            "store" => {
-                Err(Status::new(Code::InvalidArgument, "cannot decode: Serde(AnyNotSupported)"))
-            }
-            _ => Ok(()),
-        });
-    });
-    let status =
-        client.call::<_, ()>(to, "store", &json!({ "colour": "red" }), SOON).await.unwrap_err();
-    assert!(status.message.contains("`Encoding::Json`"), "{status}");
-    // The second call finds a lane.
-    assert_eq!(
-        client.call::<_, ()>(to, "store", &json!({ "colour": "red" }), SOON).await,
-        Err(status)
-    );
-}
-
-/// A client of 0.1.0 sends the same bytes as `call_raw`.
 #[simulated]
 async fn a_caller_with_only_bincode_receives_no_changed_response() {
     let Link { client, to, .. } = &Link::new(|router| {

@@ -265,7 +265,6 @@ async fn an_extensible_service_refuses_a_renamed_field_and_a_missing_one_before_
     );
 }
 
-/// A server before 0.1.3 sends every field.
 #[simulated]
 async fn an_extensible_caller_skips_a_field_by_itself() {
     let Link { client, to, .. } = &Link::new(|router| {

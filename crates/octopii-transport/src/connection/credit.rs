@@ -67,7 +67,7 @@ pub(crate) struct FlowCredit {
 #[derive(Debug)]
 struct UnreadBytes {
     streams: BTreeMap<u64, StreamOffsets>,
-    /// Unlimited until the peer has stated its window. Older peers never do.
+    /// Unlimited until the peer has stated its window.
     floor: u64,
     pool: u64,
     /// Bytes of all streams beyond their floors.

@@ -22,6 +22,7 @@ use super::welcome::{await_welcome, welcome};
 use crate::connection::sampler::SAMPLE_EVERY;
 use crate::connection::stream::StreamKind;
 use crate::endpoint::connections::{PeerRejection, REVOKED};
+use crate::error::RUNS_OLDER_VERSION;
 use crate::identity::peer_certificate::{HandshakeSide, PeerCertificate};
 use crate::identity::tls;
 use crate::join::is_join_request;
@@ -289,7 +290,13 @@ async fn adopt(
     own: quinn::SendStream,
 ) {
     let hello = timeout(shared.options.limits.handshake_timeout, await_welcome(connection.quic()));
-    let Ok(Ok(welcome)) = hello.await else { return connection.state().credit.stop_reports() };
+    let welcome = match hello.await {
+        Ok(Ok(welcome)) => welcome,
+        Ok(Err(quinn::ConnectionError::VersionMismatch)) => {
+            return connection.close(&format!("the dialling node {RUNS_OLDER_VERSION}"));
+        }
+        Ok(Err(_)) | Err(_) => return connection.state().credit.stop_reports(),
+    };
     welcome.apply(&shared, &connection, own);
     shared.pool.adopt(remote, &connection);
     if !connection.is_tcp() {

@@ -17,7 +17,6 @@ use crate::endpoint::connections::{PeerRejection, REVOKED};
 use crate::identity::cluster_name;
 use crate::identity::peer_certificate::{HandshakeSide, PeerCertificate};
 use crate::identity::tls;
-use crate::released_text;
 use crate::socket::canonical;
 use crate::socket::tcp::HEAD_START;
 use crate::socket::temporary_port::TemporaryPort;
@@ -277,7 +276,7 @@ impl EndpointShared {
             Err(e) => e.to_string(),
         };
         quic.close(0u32.into(), b"");
-        Err(ConnectError::NotTrusted { addr, reason })
+        Err(not_trusted(addr, reason))
     }
 
     /// Adds a connection to those of the endpoint. The caller must serve its streams.
@@ -299,9 +298,7 @@ impl EndpointShared {
                 welcome.apply(self, &connection, own);
                 return Ok(connection);
             }
-            Err(PeerRejection::Revoked) => {
-                ConnectError::NotTrusted { addr, reason: "it is revoked".to_owned() }
-            }
+            Err(PeerRejection::Revoked) => not_trusted(addr, "it is revoked"),
             Err(PeerRejection::TooMany) => {
                 ConnectError::Refused { addr, reason: TOO_MANY.to_owned() }
             }
@@ -343,12 +340,17 @@ pub(super) fn other_family(local: SocketAddr, remote: SocketAddr) -> Option<Stri
 const NO_APPLICATION_PROTOCOL: u64 = 0x100 + 120;
 const CERTIFICATE_EXPIRED: u64 = 0x100 + 45;
 
+fn not_trusted(addr: SocketAddr, reason: impl Into<String>) -> ConnectError {
+    ConnectError::NotTrusted { addr, reason: reason.into(), claims_revocation: false }
+}
+
 fn connect_error(addr: SocketAddr, e: &quinn::ConnectionError) -> ConnectError {
     let code = match e {
         quinn::ConnectionError::TransportError(e) => Some(u64::from(e.code)),
         quinn::ConnectionError::ConnectionClosed(close) => Some(u64::from(close.error_code)),
         quinn::ConnectionError::ApplicationClosed(close) if close.error_code == REVOKED.into() => {
-            return ConnectError::NotTrusted { addr, reason: released_text::REVOKED.to_owned() };
+            let reason = "the certificate of this node is revoked".to_owned();
+            return ConnectError::NotTrusted { addr, reason, claims_revocation: true };
         }
         _ => None,
     };
@@ -356,15 +358,11 @@ fn connect_error(addr: SocketAddr, e: &quinn::ConnectionError) -> ConnectError {
         (_, Some(NO_APPLICATION_PROTOCOL)) | (quinn::ConnectionError::VersionMismatch, _) => {
             ConnectError::WireVersion(addr)
         }
-        (quinn::ConnectionError::ConnectionClosed(_), Some(CERTIFICATE_EXPIRED)) => {
-            let reason =
-                "the certificate of this node has expired, or is not valid yet by the peer's clock"
-                    .to_owned();
-            ConnectError::NotTrusted { addr, reason }
-        }
-        (_, Some(code)) if (0x100..0x200).contains(&code) => {
-            ConnectError::NotTrusted { addr, reason: e.to_string() }
-        }
+        (quinn::ConnectionError::ConnectionClosed(_), Some(CERTIFICATE_EXPIRED)) => not_trusted(
+            addr,
+            "the certificate of this node has expired, or is not valid yet by the peer's clock",
+        ),
+        (_, Some(code)) if (0x100..0x200).contains(&code) => not_trusted(addr, e.to_string()),
         (quinn::ConnectionError::TimedOut, _) => ConnectError::Unreachable(addr),
         (quinn::ConnectionError::LocallyClosed, _) => ConnectError::EndpointClosed,
         _ => ConnectError::Refused { addr, reason: e.to_string() },

@@ -114,7 +114,7 @@ fn announce(shared: &Arc<EndpointShared>, connection: &Connection) {
     executor.spawn(async move {
         let sent =
             timeout(shared.options.limits.handshake_timeout, send(&current, &connection)).await;
-        // A peer of an earlier release refuses the stream, and still gets the new connection.
+        // A peer that misses the proof still gets the new connection.
         tracing::debug!(
             peer = connection.peer().node_id,
             ?sent,

@@ -18,8 +18,9 @@ use crate::{Connection, RecvStream, SendStream, StreamError};
 #[derive(Debug)]
 pub(super) struct PeerWelcome {
     pub(super) instance: u64,
-    /// The peer's limit of open streams, and the stream with its reports. Older peers send neither.
-    rest: Option<(u32, quinn::RecvStream)>,
+    /// The peer's limit of open streams.
+    streams: u32,
+    reports: quinn::RecvStream,
 }
 
 /// Sends the welcome: a unidirectional stream with the instance of this node and its limit of open
@@ -37,13 +38,12 @@ pub(super) async fn welcome(
     let mut stream = quic.open_uni().await?;
     let streams = shared.options.limits.streams_per_connection;
     let welcome = [&[WELCOME][..], &shared.instance.to_le_bytes(), &streams.to_le_bytes()].concat();
-    // An older peer stops reading after the instance. If the connection is lost, the next accept
-    // reports that.
+    // If the connection is lost, the next accept reports that.
     let _ = stream.write_all(&welcome).await;
     Ok(stream)
 }
 
-/// Receives the welcome of the peer.
+/// Receives the welcome of the peer. One of another form is a `VersionMismatch`.
 pub(super) async fn await_welcome(
     quic: &quinn::Connection,
 ) -> Result<PeerWelcome, quinn::ConnectionError> {
@@ -60,12 +60,12 @@ pub(super) async fn await_welcome(
         return Err(quinn::ConnectionError::VersionMismatch);
     }
     stream.read_exact(&mut instance).await.map_err(failed)?;
-    let rest = match stream.read_exact(&mut streams).await {
-        Ok(()) => Some((u32::from_le_bytes(streams), stream)),
-        Err(quinn::ReadExactError::FinishedEarly(0)) => None,
-        Err(e) => return Err(failed(e)),
-    };
-    Ok(PeerWelcome { instance: u64::from_le_bytes(instance), rest })
+    stream.read_exact(&mut streams).await.map_err(failed)?;
+    Ok(PeerWelcome {
+        instance: u64::from_le_bytes(instance),
+        streams: u32::from_le_bytes(streams),
+        reports: stream,
+    })
 }
 
 impl PeerWelcome {
@@ -79,10 +79,9 @@ impl PeerWelcome {
     ) {
         connection.set_instance(self.instance);
         let credit = Arc::clone(&connection.state().credit);
-        let Some((peer_streams, recv)) = self.rest else { return credit.stop_reports() };
-        connection.set_peer_streams(peer_streams);
+        connection.set_peer_streams(self.streams);
         let streams =
-            u64::from(peer_streams) + u64::from(shared.options.limits.streams_per_connection);
+            u64::from(self.streams) + u64::from(shared.options.limits.streams_per_connection);
         let window = u64::from(connection.receive_window());
         credit.pace_reports(window, streams);
         let account = SendAccount::new(&credit, own.id());
@@ -92,7 +91,7 @@ impl PeerWelcome {
             // Both end with the connection.
             let Err(_) = tokio::select! {
                 ended = send_reports(&credit, send, window) => ended,
-                ended = receive_reports(&credit, RecvStream::new(recv), streams) => ended,
+                ended = receive_reports(&credit, RecvStream::new(self.reports), streams) => ended,
             };
             credit.stop_reports();
         });

@@ -110,7 +110,7 @@ impl ClusterAuthority {
     }
 
     /// Like [`issue_as`](Self::issue_as), with permissions. Only the role `client` can be
-    /// restricted. Nodes before 0.1.2 refuse a restricted certificate.
+    /// restricted.
     pub fn issue_with(
         &self,
         node_id: NodeId,

@@ -6,8 +6,7 @@ use super::{ClusterId, IdentityError, NodeId, PeerIdentity, PeerRole, Rights};
 
 const SUFFIX: &str = ".octopii.internal";
 
-/// Takes the place of the role for a client with limited rights. Earlier releases refuse such a
-/// name.
+/// Takes the place of the role for a client with limited rights.
 pub(super) const LIMITED: &str = "limited";
 
 /// Start of the URI that states the rights.

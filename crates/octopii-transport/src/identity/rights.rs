@@ -5,8 +5,7 @@
 //! travel beside the role, on `Connection` and `Context`, because `PeerIdentity` cannot get a
 //! field. Without limits they are an empty `Option`.
 //!
-//! A limited certificate has a name that earlier releases refuse, and a node refuses a right that
-//! it does not know.
+//! A node refuses a right that it does not know.
 
 use std::fmt;
 use std::str::FromStr;

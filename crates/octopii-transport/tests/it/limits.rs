@@ -85,8 +85,26 @@ async fn the_welcome_contains_the_instance() {
     assert!(second.is_err(), "the limit is one unidirectional stream");
 }
 
+#[simulated]
+async fn a_dialling_peer_with_a_short_welcome_is_told_to_upgrade() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let a = endpoint(&authority, 1);
+    let client = bare_client(&authority.issue(2).unwrap());
+    let connection = dial(&client, a.local_addr(), &authority).await;
+    let mut welcome = connection.open_uni().await.unwrap();
+    welcome.write_all(&[1; 9]).await.unwrap();
+    welcome.finish().unwrap();
+    let reason = connection.closed().await.to_string();
+    assert!(reason.contains("upgrade it, to 0.1.6 first"), "{reason}");
+}
+
 #[tokio::test]
-async fn an_unknown_welcome_is_a_version_error() {
+async fn an_unknown_or_short_welcome_is_a_version_error() {
+    dial_with_welcome(&[2]).await;
+    dial_with_welcome(&[1; 9]).await;
+}
+
+async fn dial_with_welcome(bytes: &'static [u8]) {
     let authority = ClusterAuthority::generate().unwrap();
     let a = endpoint(&authority, 1);
     let (node, roots, key) = parts(&authority.issue(2).unwrap());
@@ -106,11 +124,13 @@ async fn an_unknown_welcome_is_a_version_error() {
     let answering = tokio::spawn(async move {
         let connection = server.accept().await.unwrap().await.unwrap();
         let mut welcome = connection.open_uni().await.unwrap();
-        welcome.write_all(&[2]).await.unwrap();
+        welcome.write_all(bytes).await.unwrap();
+        welcome.finish().unwrap();
         connection.closed().await;
     });
     let error = a.connect(to).await.unwrap_err();
     assert!(matches!(error, ConnectError::WireVersion(at) if at == to), "{error}");
+    assert!(error.to_string().contains("upgrade it, to 0.1.6 first"), "{error}");
     answering.await.unwrap();
 }
 

@@ -11,7 +11,6 @@ use octopii_transport::{
 };
 use tokio::time::timeout;
 
-use crate::limits::{bare_client, dial};
 use crate::{endpoint, endpoint_with, pattern};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -229,33 +228,4 @@ async fn a_full_send_window_has_room_for_calls_and_consensus() {
         assert!(send.write_all(&[7; 64 << 10]).now_or_never().is_none());
         open.push((send, recv));
     }
-}
-
-/// Such a peer sends no reports, so only the windows of QUIC limit the streams to it.
-#[simulated]
-async fn a_peer_with_the_short_welcome_receives_bulk_streams() {
-    let authority = ClusterAuthority::generate().unwrap();
-    let a = endpoint_with(
-        &authority,
-        1,
-        EndpointOptions { limits: small_windows(), ..Default::default() },
-    );
-    let mut acceptor = a.acceptor(StreamKind::Transfer).unwrap();
-    let client = bare_client(&authority.issue(2).unwrap());
-    let connection = dial(&client, a.local_addr(), &authority).await;
-    let mut welcome = connection.open_uni().await.unwrap();
-    welcome.write_all(&[1; 9]).await.unwrap();
-    welcome.finish().unwrap();
-    connection.accept_uni().await.unwrap().read_exact(&mut [0; 9]).await.unwrap();
-    let (mut send, mut recv) = connection.open_bi().await.unwrap();
-    send.write_all(&[StreamKind::Transfer as u8]).await.unwrap();
-    let mut incoming = acceptor.accept().await.unwrap();
-    let sending = async {
-        incoming.send.write_all(&vec![7; 4 << 20]).await.unwrap();
-        incoming.send.finish().unwrap();
-    };
-    let ((), received) =
-        timeout(SOON, async { tokio::join!(sending, recv.read_to_end(4 << 20)) }).await.unwrap();
-    assert_eq!(received.unwrap().len(), 4 << 20);
-    assert!(incoming.connection.instance().is_some());
 }

@@ -26,7 +26,6 @@ pub(in crate::client) struct ChosenServer {
     pub(in crate::client) addr: SocketAddr,
     /// Whether the call has just begun.
     pub(in crate::client) is_first: bool,
-    pub(in crate::client) confirms_streams: bool,
     /// A stream drops its choice when the server has taken it.
     _opening: Option<OpeningStreamGuard>,
 }
@@ -103,7 +102,6 @@ impl BalancedCall<'_> {
             let sending = pin!(send(ChosenServer {
                 addr: guard.addr(),
                 is_first,
-                confirms_streams: guard.confirms_streams,
                 _opening: guard.take_opening(),
             }));
             let outcome = self.unless_down(&guard.server, sending).await;

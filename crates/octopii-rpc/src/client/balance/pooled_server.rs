@@ -57,7 +57,6 @@ pub(super) struct ServerRecord {
     pub(super) cause: Option<Status>,
     /// Whether the server counts as up, but has not answered a probe since another one was lost.
     pub(super) is_suspect: bool,
-    pub(super) confirms_streams: bool,
     /// Unary calls in flight, and streams that are not open yet.
     pub(super) calls: u32,
     /// Streams count apart, because an idle subscription is no load for other calls.
@@ -289,7 +288,6 @@ impl PooledServer {
         record.methods.entry(class.method).or_insert(new).latest = turn;
         LoadGuard {
             server: Arc::clone(self),
-            confirms_streams: record.confirms_streams,
             since: turn.at,
             overdue_at: turn.at,
             had_working_server: true,
@@ -309,7 +307,6 @@ impl PooledServer {
 /// The place of a call in the load of its server.
 pub(in crate::client) struct LoadGuard {
     pub(super) server: Arc<PooledServer>,
-    pub(super) confirms_streams: bool,
     since: Instant,
     /// From this time on, a call that ends without an answer has missed its deadline.
     pub(super) overdue_at: Instant,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_transport::internal::RUNS_OLDER_VERSION;
 use octopii_transport::{Backoff, Connection};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -12,7 +13,6 @@ use super::pool::ServerPool;
 use super::pooled_server::{PooledServer, ServerHealth};
 use crate::client::Client;
 use crate::client::attempt::CallAttempt;
-use crate::client::capabilities::ServerCapabilities;
 use crate::client::prepared::{CallProgress, PreparedCall};
 use crate::status::dial_status;
 use crate::status::{Code, Status};
@@ -141,11 +141,11 @@ impl HealthProber {
             Err(refusal) if refusal.code != Code::Unimplemented => {
                 self.set_down(ServerHealth::Refusing, &refusal.message);
             }
-            answer => {
-                let confirms = ServerCapabilities::shows_confirmations(&answer) == Some(true);
-                self.server.record.lock().confirms_streams = confirms;
-                self.pool.set_health(&self.server, ServerHealth::Up, None);
+            // A server that does not mark its refusals would never confirm a stream either.
+            Err(refusal) if !refusal.is_declined() => {
+                self.set_down(ServerHealth::Refusing, &format!("it {RUNS_OLDER_VERSION}"));
             }
+            _ => self.pool.set_health(&self.server, ServerHealth::Up, None),
         }
     }
 

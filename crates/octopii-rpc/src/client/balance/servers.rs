@@ -38,10 +38,10 @@ use crate::status::{Code, Status};
 ///   [idempotent](crate::CallOptions::idempotent) call also moves after an unknown outcome, and
 ///   after a retryable error of a handler, as far as the [`RetryPolicy`](crate::RetryPolicy)
 ///   allows. Other calls to a server that dies fail with [`Code::Unknown`].
-/// - **Streams** open when a server has accepted them, and then stay there. A server before 0.1.3
-///   does not confirm that, so its refusal is the first response. The same is true if a layer waits
-///   before it refuses. An idempotent stream of responses moves like any idempotent call, until its
-///   first response has arrived. A stream of requests never moves once it is open.
+/// - **Streams** open when a server has accepted them, and then stay there. If a layer waits before
+///   it refuses, its refusal is the first response. An idempotent stream of responses moves like
+///   any idempotent call, until its first response has arrived. A stream of requests never moves
+///   once it is open.
 ///
 /// A client connects to at most 1,024 of the servers. It stops probing them when it has made no
 /// call for 10 s.
