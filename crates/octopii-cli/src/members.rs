@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::FuturesUnordered;
-use octopii::internal::{Report, Survey, Verdict, is_starting};
+use octopii::internal::{Cause, Report, Survey, Verdict};
 use octopii::raft::{Member, NodeStatus};
 use octopii::{Address, Client, Code, NodeId, Status};
 use tokio::time::timeout;
@@ -103,7 +103,7 @@ fn without_answer(answers: &BTreeMap<Address, Result<NodeStatus, Status>>) -> Fa
         let nodes: Vec<_> = answers.keys().map(Address::to_string).collect();
         tried = format!(" (tried {})", nodes.join(", "));
     }
-    if let Some((addr, _)) = errors().find(|(_, error)| is_starting(error)) {
+    if let Some((addr, _)) = errors().find(|(_, error)| error.cause == Some(Cause::NotServing)) {
         return Failure::unreachable(format!(
             "no node is ready{tried}: the node at {addr} is starting or stopping, so wait, or \
              read its log messages"

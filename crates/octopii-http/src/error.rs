@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use octopii::kv::TokenRefusal;
+use octopii::internal::Cause;
 use octopii::{Code, Status};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -107,14 +107,14 @@ impl ApiError {
 
 impl From<Status> for ApiError {
     fn from(status: Status) -> Self {
-        if TokenRefusal::Revoked.is(&status) {
-            Self::unauthenticated(status.message)
-        } else if TokenRefusal::KeyReused.is(&status) {
-            Self::new(StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused", status.message)
-        } else if status.code == Code::InvalidArgument && status.details == Status::TOO_LARGE {
-            Self::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", status.message)
-        } else {
-            Self::of(status.code, status.message)
+        let Status { code, message, cause, .. } = status;
+        match cause {
+            Some(Cause::TokenRevoked) => Self::unauthenticated(message),
+            Some(Cause::KeyReused) => {
+                Self::new(StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused", message)
+            }
+            Some(Cause::TooLarge) => Self::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message),
+            _ => Self::of(code, message),
         }
     }
 }

@@ -47,14 +47,13 @@ use crate::consensus::start::bootstrap::bootstrap;
 use crate::consensus::start::earlier_cluster::wait_for_call;
 use crate::consensus::status::{PeerProgress, Role, Status};
 use crate::consensus::survey::Survey;
-use crate::core::{Raft, shutdown};
+use crate::core::{Raft, fault, shutdown};
 use crate::error::{BootstrapError, ConsensusError, SHUT_DOWN, StartError};
 use crate::log::store::LogStore;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
 use crate::network::removal::RemovalDetector;
 use crate::protocol::proposal::{Command, ProposalId, Proposer};
-use crate::released_text::{is_normal_stop, is_shut_down};
 use crate::snapshot::stream::to_stream;
 use crate::state_machine::Rejected;
 use crate::stats;
@@ -388,15 +387,22 @@ impl Consensus {
             .map_err(|e| self.name_cause(e))
     }
 
-    /// A request notices only that the core has ended. The status has the reason.
+    /// A request notices only that the core has ended. Names the fault that has ended it, if any.
     fn name_cause(&self, error: ConsensusError) -> ConsensusError {
         match error {
-            ConsensusError::Stopped(reason) if is_shut_down(&reason) => {
-                let cause = self.status().stopped.filter(|cause| !is_normal_stop(cause));
+            ConsensusError::Stopped(reason) => {
+                let cause = self.own_stop_reason().or_else(|| fault(&self.inner.raft));
                 ConsensusError::Stopped(cause.unwrap_or(reason))
             }
             error => error,
         }
+    }
+
+    /// Returns the reason why this node has stopped its core, unless that was a shutdown.
+    fn own_stop_reason(&self) -> Option<String> {
+        let local = self.inner.local();
+        let second_cluster = local.second_cluster().map(|error| error.to_string());
+        second_cluster.or_else(|| local.stop_reason.get().cloned())
     }
 
     /// Returns a backup with its revision. It contains every command that was acknowledged before
@@ -481,9 +487,7 @@ impl Consensus {
             self.inner.removal.is_removed(),
             self.inner.machine.version().number,
         );
-        let local = self.inner.local();
-        let second_cluster = local.second_cluster().map(|error| error.to_string());
-        match second_cluster.or_else(|| local.stop_reason.get().cloned()) {
+        match self.own_stop_reason() {
             Some(reason) => Status { role: Role::Stopped, stopped: Some(reason), ..status },
             None => status,
         }

@@ -6,6 +6,7 @@ use std::pin::pin;
 
 use octopii_transport::Executor;
 use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
+use openraft::errors::Fatal;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::TypeConfigExt;
 
@@ -26,6 +27,14 @@ pub(crate) async fn shutdown(raft: &Raft) {
     let _ = muted(raft.shutdown()).await;
 }
 
+/// Returns the error that has ended the core. `None` while it runs, and after a shutdown.
+pub(crate) fn fault(raft: &Raft) -> Option<String> {
+    match &raft.metrics().borrow_watched().running_state {
+        Ok(()) | Err(Fatal::Stopped) => None,
+        Err(error) => Some(cause(error)),
+    }
+}
+
 /// Returns a channel that reports changes of the role, the vote and the membership. It closes when
 /// the core stops.
 ///
@@ -44,4 +53,14 @@ pub(crate) fn role_changes(raft: &Raft, executor: &Executor) -> ServerMetrics {
         }
     });
     changes
+}
+
+/// Returns the cause alone of an error of the core. openraft keeps only its text, and puts the log
+/// entry and the Rust type of the error in front of it.
+pub(crate) fn cause(error: &impl std::fmt::Display) -> String {
+    let text = error.to_string();
+    match text.split_once("::io::error::Error: ") {
+        Some((_, cause)) => cause.to_owned(),
+        None => text,
+    }
 }

@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use octopii_rpc::internal::Cause;
 use octopii_rpc::{Code, Status};
 use octopii_transport::{Address, NodeId};
 
@@ -206,11 +207,7 @@ pub enum ConsensusError {
     /// command also names an entry that was committed before the command was first sent. If the
     /// members have forgotten a client that was active after that entry, they cannot tell whether
     /// the command is a copy, and do not apply it.
-    #[error(
-        "no quorum confirmed the request within {:?} (last error: {last}); a change may still \
-         take effect",
-        rounded(.waited)
-    )]
+    #[error("{}; a change may still take effect", no_quorum(*.waited, .last))]
     NoQuorum {
         /// Duration of the wait.
         waited: Duration,
@@ -247,6 +244,11 @@ pub enum ConsensusError {
     Stopped(String),
 }
 
+/// Describes a request that no majority has confirmed. Clients of 0.1.6 match "no quorum".
+pub fn no_quorum(waited: Duration, last: &str) -> String {
+    format!("no quorum confirmed the request within {:?} (last error: {last})", rounded(&waited))
+}
+
 /// Rounds a wait down to hundredths of a second.
 fn rounded(wait: &Duration) -> Duration {
     Duration::new(wait.as_secs(), wait.subsec_millis() / 10 * 10_000_000)
@@ -260,10 +262,7 @@ impl From<ConsensusError> for Status {
     fn from(e: ConsensusError) -> Self {
         let code = match &e {
             ConsensusError::Rejected(_) | ConsensusError::Refused(_) => Code::FailedPrecondition,
-            ConsensusError::TooLarge { .. } => {
-                return Self::new(Code::InvalidArgument, e.to_string())
-                    .with_details(Self::TOO_LARGE.into());
-            }
+            ConsensusError::TooLarge { .. } => Code::InvalidArgument,
             ConsensusError::Removed { .. } => {
                 return Self::new(Code::Unavailable, e.to_string())
                     .with_advice(octopii_rpc::Advice::Elsewhere)
@@ -273,7 +272,7 @@ impl From<ConsensusError> for Status {
             ConsensusError::NoQuorum { .. } => Code::DeadlineExceeded,
             _ => Code::Unknown,
         };
-        Self::new(code, e.to_string()).nested()
+        Self { cause: e.cause_of_status(), ..Self::new(code, e.to_string()) }.nested()
     }
 }
 
@@ -382,10 +381,33 @@ pub enum BootstrapError {
     Stopped(String),
 }
 
+/// Returns the status of a snapshot that was not sent or installed, because of an error of this
+/// `kind`.
+pub(crate) fn failed_snapshot(kind: io::ErrorKind, message: String) -> Status {
+    let status = Status::new(Code::Unavailable, message);
+    match kind {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            status.with_cause(Cause::NoSpace)
+        }
+        _ => status,
+    }
+}
+
 /// Reason in errors after a shutdown.
 pub(crate) const SHUT_DOWN: &str = "it was shut down";
 
 impl ConsensusError {
+    /// Returns the cause that a status for this error carries.
+    #[doc(hidden)]
+    pub fn cause_of_status(&self) -> Option<Cause> {
+        match self {
+            Self::TooLarge { .. } => Some(Cause::TooLarge),
+            Self::NoQuorum { .. } => Some(Cause::NoQuorum),
+            Self::Unreadable(_) => Some(Cause::Unreadable),
+            _ => None,
+        }
+    }
+
     pub(crate) fn stopped(reason: impl fmt::Display) -> Self {
         Self::Stopped(reason.to_string())
     }

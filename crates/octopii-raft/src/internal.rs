@@ -8,6 +8,7 @@ pub use crate::apply::headroom::STILL_WORKING;
 pub use crate::apply::state::DIVERGED;
 pub use crate::consensus::formation::Formation;
 pub use crate::consensus::survey::{MAX_LAG, Survey};
+pub use crate::error::no_quorum;
 pub use crate::kv::access::message::{HttpToken, Idempotency, TokenRefusal};
 pub use crate::kv::release_requests::staged_releases;
 pub use crate::kv::release_requests::surviving_releases;
@@ -18,14 +19,13 @@ pub use crate::kv::watch;
 pub use crate::log::store::TOPIC;
 pub use crate::log::sync_watch::DISK_HANGS;
 pub use crate::member_health::{BrokenLink, MemberHealth};
-pub use crate::released_text::{ChangeDelay, is_read_of_diverged_node, is_starting};
+pub use crate::network::message::{MembershipChange, StateLoss};
 pub use crate::snapshot::checkpoint::BackupMark;
 pub use crate::snapshot::restore::{
     cancel_repair, has_staged_backup, staged_backup_mark, unstage_backup,
 };
 pub use crate::state_machine::typed::TypedMachine;
 pub use crate::stats::{
-    HistoryFaults, MemberFaults, RevisionDifference, STILL_STARTING, WriteObstacles,
-    describe_reversion,
+    DialFault, HistoryFaults, MemberFaults, RevisionDifference, WriteObstacles, describe_reversion,
 };
 pub use crate::testing::conformance::ConformanceCheck;

@@ -34,7 +34,6 @@ mod log;
 mod member_health;
 mod network;
 mod protocol;
-mod released_text;
 mod snapshot;
 mod state_machine;
 mod stats;

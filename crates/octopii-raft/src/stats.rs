@@ -61,8 +61,8 @@ pub struct MemberFaults {
     /// Members that have lost acknowledged entries while this node was the leader.
     pub reverted: BTreeSet<NodeId>,
     /// Members that this node cannot dial, with the error. Silence and refused certificates do not
-    /// count. A member that serves no calls yet has the text [`STILL_STARTING`].
-    pub dial_errors: BTreeMap<NodeId, String>,
+    /// count.
+    pub dial_errors: BTreeMap<NodeId, DialFault>,
     /// On the leader: members that have not caught up.
     pub behind: Option<BTreeSet<NodeId>>,
 }
@@ -79,8 +79,39 @@ pub struct HistoryFaults {
     pub is_disputed: bool,
 }
 
-/// Stands in [`MemberFaults::dial_errors`], which commands of earlier releases print as it is.
-pub const STILL_STARTING: &str = "it is starting or stopping";
+/// Why a node gets no answer from a member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub enum DialFault {
+    /// The member accepts connections, but serves no calls yet.
+    Starting,
+    /// The dial has failed with this error.
+    Failed(String),
+}
+
+/// The encoding of [`DialFault::Starting`]. The format has room only for a string.
+const STARTING: &str = "it is starting or stopping";
+
+impl From<String> for DialFault {
+    fn from(encoded: String) -> Self {
+        if encoded == STARTING { Self::Starting } else { Self::Failed(encoded) }
+    }
+}
+
+impl From<DialFault> for String {
+    fn from(fault: DialFault) -> Self {
+        fault.to_string()
+    }
+}
+
+impl std::fmt::Display for DialFault {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Starting => STARTING,
+            Self::Failed(error) => error,
+        })
+    }
+}
 
 /// The revisions of this node and of another member after the same log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,4 +9,4 @@ pub use crate::codec::fingerprint::ListOrder;
 pub use crate::diagnostic::check_error;
 pub use crate::evolution::{MethodTypes, find_lost_field};
 pub use crate::reflection::describe;
-pub use crate::status::{caller_revoked, dial_status, is_caller_revoked};
+pub use crate::status::{Cause, caller_revoked, dial_status, is_caller_revoked};

@@ -1,6 +1,6 @@
 //! Status of a failed call, with advice about retries.
 
-mod mark;
+mod cause;
 #[cfg(feature = "wal")]
 mod wal;
 
@@ -10,6 +10,7 @@ use std::time::UNIX_EPOCH;
 use bytes::Bytes;
 use octopii_transport::{ConnectError, Endpoint};
 
+pub use self::cause::Cause;
 use crate::CodecError;
 
 /// Error of a call.
@@ -18,7 +19,7 @@ use crate::CodecError;
 /// and its caller receives it unchanged. If the handler passes on such a status from a nested call,
 /// a proposal or the store, its caller receives [`Code::Unknown`]: the handler itself has run. See
 /// [`nested`](Self::nested).
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 #[error("{code}: {message}")]
 pub struct Status {
     /// Kind of the failure, for programs.
@@ -30,6 +31,37 @@ pub struct Status {
     pub details: Bytes,
     /// Advice about retries. Default: [`Advice::Default`].
     pub advice: Advice,
+    /// The exact cause, if Octopii itself acts on it.
+    #[doc(hidden)]
+    pub cause: Option<Cause>,
+    /// Public only so that programs can write `Status { message, ..status }`.
+    #[doc(hidden)]
+    pub origin: Origin,
+}
+
+/// Compares the documented fields.
+impl PartialEq for Status {
+    fn eq(&self, other: &Self) -> bool {
+        self.code == other.code
+            && self.message == other.message
+            && self.details == other.details
+            && self.advice == other.advice
+    }
+}
+
+impl Eq for Status {}
+
+/// Where a failure has arisen, as far as this process knows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// In the code that returns it.
+    Own,
+    /// In an operation of that code. See [`Status::nested`].
+    Nested,
+    /// Like `Nested`, because the cluster has revoked this node.
+    CallerRevoked,
+    /// In an attempt that has reached no handler.
+    Declined,
 }
 
 /// Advice about retries of a failed call.
@@ -150,20 +182,30 @@ impl std::fmt::Display for Code {
 }
 
 impl Status {
-    /// Details of the refusal of a command or a local call for its size. [`Code`] has no value for
-    /// it.
-    #[doc(hidden)]
-    pub const TOO_LARGE: &[u8] = b"octopii.too_large";
-
     /// Creates a status without details.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), details: Bytes::new(), advice: Advice::Default }
+        Self {
+            code,
+            message: message.into(),
+            details: Bytes::new(),
+            advice: Advice::Default,
+            cause: None,
+            origin: Origin::Own,
+        }
     }
 
     /// Returns the status with these details.
     #[must_use]
     pub fn with_details(mut self, details: Bytes) -> Self {
-        self.details = if self.is_nested() { mark::marked(&details) } else { details };
+        self.details = details;
+        self
+    }
+
+    /// Returns the status with this cause.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_cause(mut self, cause: Cause) -> Self {
+        self.cause = Some(cause);
         self
     }
 
@@ -179,13 +221,12 @@ impl Status {
     /// receives [`Code::Unknown`].
     ///
     /// Calls, messages, proposals and the store mark their errors themselves. The marked status is
-    /// equal to this one. Clones keep the mark, also in other tasks. An assignment to
-    /// [`details`](Self::details) removes it, but [`with_details`](Self::with_details) does not.
+    /// equal to this one. Clones keep the mark, also in other tasks.
     #[must_use]
     pub fn nested(mut self) -> Self {
         self = self.not_declined();
         if self.code.is_retryable() && !self.is_nested() {
-            self.details = mark::marked(&self.details);
+            self.origin = Origin::Nested;
         }
         self
     }
@@ -196,13 +237,13 @@ impl Status {
     #[must_use]
     pub fn into_own(mut self) -> Self {
         if self.is_nested() {
-            self.details = Bytes::copy_from_slice(&self.details);
+            self.origin = Origin::Own;
         }
         self
     }
 
     pub(crate) fn is_nested(&self) -> bool {
-        self.code.is_retryable() && mark::is_marked(&self.details)
+        self.code.is_retryable() && matches!(self.origin, Origin::Nested | Origin::CallerRevoked)
     }
 
     /// Marks the failure of an attempt that has reached no handler, so that another server can get
@@ -210,20 +251,20 @@ impl Status {
     /// details stays unmarked.
     pub(crate) fn declined(mut self) -> Self {
         if self.details.is_empty() {
-            self.details = mark::declined();
+            self.origin = Origin::Declined;
         }
         self
     }
 
     pub(crate) fn not_declined(mut self) -> Self {
-        if self.is_declined() {
-            self.details = Bytes::new();
+        if self.origin == Origin::Declined {
+            self.origin = Origin::Own;
         }
         self
     }
 
     pub(crate) fn is_declined(&self) -> bool {
-        mark::is_declined(&self.details)
+        self.origin == Origin::Declined && self.details.is_empty()
     }
 
     /// Converts a failure after the start of a handler, so that it does not claim that nothing was
@@ -239,7 +280,7 @@ impl Status {
         };
         let message =
             format!("the handler has run, and may have had an effect before this error: {self}");
-        Self { code: Code::Unknown, message, advice, ..self.into_own() }
+        Self { code: Code::Unknown, message, advice, cause: None, ..self.into_own() }
     }
 
     /// Converts the failure of a handler to that of its call. [`Advice::WhenFree`] would make the
@@ -290,12 +331,12 @@ impl From<Box<dyn std::error::Error + Send + Sync>> for Status {
 /// Returns the nested `Unavailable` of a request that the cluster refuses because the caller is
 /// revoked.
 pub fn caller_revoked(message: &str) -> Status {
-    Status { details: mark::revoked(), ..Status::new(Code::Unavailable, message) }
+    Status { origin: Origin::CallerRevoked, ..Status::new(Code::Unavailable, message) }
 }
 
 /// Returns whether `status` comes from [`caller_revoked`] in this process.
 pub fn is_caller_revoked(status: &Status) -> bool {
-    mark::is_revoked(&status.details)
+    status.origin == Origin::CallerRevoked
 }
 
 /// Returns the error of a request that has found no connection.
@@ -319,5 +360,19 @@ pub fn dial_status(endpoint: &Endpoint, error: &ConnectError) -> Status {
         | ConnectError::WireVersion(_)
         | ConnectError::InvalidAddress { .. } => status.with_advice(Advice::Never),
         _ => status,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_revocation_is_known_by_its_origin_and_not_by_its_text() {
+        let revoked = caller_revoked("why");
+        let lookalike = Status::new(Code::Unavailable, "why").nested();
+        assert_eq!(revoked, lookalike);
+        assert!(is_caller_revoked(&revoked.clone().nested()) && revoked.is_nested());
+        assert!(!is_caller_revoked(&lookalike));
     }
 }

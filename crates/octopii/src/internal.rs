@@ -2,10 +2,8 @@
 //! version.
 
 pub use octopii_raft::internal::releases::check_name;
-pub use octopii_raft::internal::{
-    BackupMark, ChangeDelay, Survey, is_read_of_diverged_node, is_starting,
-};
-pub use octopii_rpc::internal::describe;
+pub use octopii_raft::internal::{BackupMark, Survey};
+pub use octopii_rpc::internal::{Cause, describe};
 pub use octopii_sha256::internal::HashCache;
 pub use octopii_transfer::internal::{
     BUNDLE, Bundle, CopyLinks, MIXED, MissingDisks, OWN_COPY, Precedence, Reconnect, ViewError,

@@ -109,7 +109,6 @@ pub mod internal;
 mod manual;
 pub mod metrics;
 pub mod release;
-mod released_text;
 mod replicated;
 mod restored;
 mod runtime;

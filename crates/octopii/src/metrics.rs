@@ -33,7 +33,7 @@ pub use octopii_transport::{Event, EventKind, Histogram, Monitor};
 
 use futures_util::future::join;
 use octopii_macros::compile_once;
-use octopii_raft::internal::{DISK_HANGS, DIVERGED, STILL_STARTING};
+use octopii_raft::internal::{DISK_HANGS, DIVERGED, DialFault};
 use octopii_raft::{PeerProgress, Role, Status as ConsensusStatus};
 use octopii_transport::internal::{WorkClass, expiry_of};
 use octopii_transport::{Address, ClusterId, NodeId, PeerStats};
@@ -269,7 +269,7 @@ impl OctopiiNode {
         for id in consensus.silent_members() {
             causes.push(if refusals.contains_key(&id) {
                 format!("this node cannot connect to node {id} because of a refused certificate")
-            } else if dial_errors.get(&id).is_some_and(|error| error == STILL_STARTING) {
+            } else if dial_errors.get(&id) == Some(&DialFault::Starting) {
                 format!("node {id} is starting or stopping")
             } else if dial_errors.contains_key(&id) {
                 format!("this node cannot dial the address of node {id}")

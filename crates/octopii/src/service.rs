@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
 use octopii_raft::internal::watch::WatchPublisher;
 use octopii_raft::internal::{Formation, StoreCaller, Survey};
+use octopii_raft::internal::{MembershipChange as LeaderChange, StateLoss, no_quorum};
 use octopii_raft::{Consensus, ConsensusError, Role};
 use octopii_rpc::internal::dial_status;
 use octopii_rpc::{
@@ -275,24 +276,22 @@ fn register_membership(router: &mut BuiltinRouter, endpoint: &Endpoint, consensu
             if !change.admits(&context.peer) {
                 require_administrator(&context, Some(&consensus))?;
             }
-            match change {
-                MembershipChange::Add { id, addr } => consensus.add_learner(id, addr).await,
-                MembershipChange::Promote { id } => consensus.promote_learner(id).await,
-                MembershipChange::Remove { id } => consensus.remove(id).await,
-                MembershipChange::TransferLeader { to } => consensus.transfer_leader(to).await,
-                MembershipChange::Replace { old, new } => consensus.replace(old, new).await,
-                MembershipChange::Move { id, addr } => consensus.move_member(id, addr).await,
+            let change = match change {
+                MembershipChange::Add { id, addr } => LeaderChange::AddLearner { id, addr },
+                MembershipChange::Promote { id } => LeaderChange::Promote { id },
+                MembershipChange::Remove { id } => LeaderChange::Remove { id },
+                MembershipChange::TransferLeader { to } => LeaderChange::TransferLeader { to },
+                MembershipChange::Replace { old, new } => LeaderChange::Replace { old, new },
+                MembershipChange::Move { id, addr } => LeaderChange::Move { id, addr },
                 MembershipChange::AddCaller => {
                     let id = context.peer.node_id;
-                    let is_member = consensus.status().members.iter().any(|member| member.id == id);
-                    if is_member {
-                        Ok(())
-                    } else {
-                        return add_caller(&consensus, &endpoint, &context).await;
+                    if consensus.status().members.iter().any(|member| member.id == id) {
+                        return Ok(());
                     }
+                    return add_caller(&consensus, &endpoint, &context).await;
                 }
-            }
-            .map_err(change_status)
+            };
+            consensus.change_for_client(change, StateLoss::Refused).await.map_err(change_status)
         },
     );
     router.add(
@@ -301,7 +300,11 @@ fn register_membership(router: &mut BuiltinRouter, endpoint: &Endpoint, consensu
         consensus,
         async |consensus, context, (id, successor): (NodeId, Option<NodeId>)| {
             require_administrator(&context, Some(&consensus))?;
-            consensus.force_removal(id, successor).await.map_err(change_status)
+            let change = match successor {
+                Some(new) => LeaderChange::Replace { old: id, new },
+                None => LeaderChange::Remove { id },
+            };
+            consensus.change_for_client(change, StateLoss::Accepted).await.map_err(change_status)
         },
     );
     router
@@ -543,8 +546,8 @@ pub(crate) fn explain(consensus: &Consensus, mut error: Status) -> Status {
 /// Converts the error of a change, for a handler that does nothing else. Clients ask the next node
 /// after `Unavailable`, so the code must reach them. The advice would be false for their other
 /// nodes.
-pub(crate) fn change_status(e: ConsensusError) -> Status {
-    Status::from(e).into_own().with_advice(Advice::Default)
+pub(crate) fn change_status(e: impl Into<Status>) -> Status {
+    e.into().into_own().with_advice(Advice::Default)
 }
 
 /// Converts the error of a read, for a handler that does nothing else.
@@ -563,7 +566,9 @@ pub(crate) fn nested_query_status(e: ConsensusError) -> Status {
         ConsensusError::Stopped(_) | ConsensusError::Removed { .. } => Advice::Elsewhere,
         _ => Advice::Default,
     };
-    Status::new(code, e.to_string().trim_end_matches("; a change may still take effect"))
-        .with_advice(advice)
-        .nested()
+    let message = match &e {
+        ConsensusError::NoQuorum { waited, last } => no_quorum(*waited, last),
+        _ => e.to_string(),
+    };
+    Status { cause: e.cause_of_status(), advice, ..Status::new(code, message) }.nested()
 }

@@ -1,10 +1,11 @@
 //! Changes of the members and of the leader.
 
 use octopii_macros::compile_once;
+use octopii_rpc::Status;
 use octopii_transport::{Address, NodeId};
 
 use super::Consensus;
-use crate::consensus::request::leader_client::LeaderRequest;
+use crate::consensus::request::leader_client::{LeaderAnswer, LeaderRequest};
 use crate::error::ConsensusError;
 use crate::network::message::{MembershipChange, StateLoss};
 
@@ -69,23 +70,29 @@ impl Consensus {
         self.change(MembershipChange::TransferLeader { to }).await
     }
 
-    /// Like [`remove`](Self::remove), or with a `successor` like [`replace`](Self::replace), even
-    /// if only diverged voters remain. Their state then becomes that of the cluster.
+    /// Makes a change for a client. The cause of a refusal says whether the client can wait for it.
+    ///
+    /// If a `loss` is accepted, the change is made even if only diverged voters remain. Their state
+    /// then becomes that of the cluster.
     #[doc(hidden)]
-    pub async fn force_removal(
+    pub async fn change_for_client(
         &self,
-        id: NodeId,
-        successor: Option<NodeId>,
-    ) -> Result<(), ConsensusError> {
-        let change = match successor {
-            Some(new) => MembershipChange::Replace { old: id, new },
-            None => MembershipChange::Remove { id },
-        };
-        self.request_change(change, StateLoss::Accepted).await
+        change: MembershipChange,
+        loss: StateLoss,
+    ) -> Result<(), Status> {
+        match self.request_change(change, loss).await? {
+            LeaderAnswer::Delayed(cause, reason) => {
+                Err(Status::from(ConsensusError::Refused(reason)).with_cause(cause))
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn change(&self, change: MembershipChange) -> Result<(), ConsensusError> {
-        self.request_change(change, StateLoss::Refused).await
+        match self.request_change(change, StateLoss::Refused).await? {
+            LeaderAnswer::Delayed(_, reason) => Err(ConsensusError::Refused(reason)),
+            _ => Ok(()),
+        }
     }
 
     #[compile_once]
@@ -93,7 +100,7 @@ impl Consensus {
         &self,
         change: MembershipChange,
         loss: StateLoss,
-    ) -> Result<(), ConsensusError> {
+    ) -> Result<LeaderAnswer, ConsensusError> {
         let node_id = self.inner.node_id;
         let removes_this_node = matches!(
             change,
@@ -101,9 +108,10 @@ impl Consensus {
                 if id == node_id
         );
         match self.ask_leader(LeaderRequest::Change(change, loss)).await {
-            Ok(_) => Ok(()),
-            Err(_) if removes_this_node && self.inner.removal.is_removed() => Ok(()),
-            Err(error) => Err(self.name_cause(error)),
+            Err(_) if removes_this_node && self.inner.removal.is_removed() => {
+                Ok(LeaderAnswer::Changed)
+            }
+            answer => answer.map_err(|error| self.name_cause(error)),
         }
     }
 }

@@ -27,7 +27,8 @@ use crate::consensus::request::leader_operations::{AttemptResult, LeaderOperatio
 use crate::consensus::request::read_index::ReadIndex;
 use crate::consensus::request::schedule::LeaderTimers;
 use crate::consensus::survey::{self, MemberView};
-use crate::core::muted;
+use crate::core::{cause, muted};
+use crate::error::{SnapshotError, failed_snapshot};
 use crate::log::store::{EntryDigest, LogStore};
 use crate::network::append_order::AppendOrder;
 use crate::network::local_node::{LocalNode, refused};
@@ -41,7 +42,6 @@ use crate::network::segment_source::SegmentSource;
 use crate::protocol::member::Member;
 use crate::protocol::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::protocol::wire::{self, WireVote};
-use crate::released_text::cause;
 use crate::snapshot::received::ReceivedSnapshots;
 use crate::snapshot::segment::SegmentPosition;
 
@@ -392,7 +392,11 @@ impl MemberService {
         let snapshot = self.machine.prepare_incoming(&meta, segment, path).await;
         let snapshot = snapshot.map_err(|error| {
             tracing::warn!(from, "refused a received snapshot: {error}");
-            Status::new(Code::Unavailable, format!("{error}: send another snapshot"))
+            let kind = match &error {
+                SnapshotError::Io { source, .. } => source.kind(),
+                _ => std::io::ErrorKind::InvalidData,
+            };
+            failed_snapshot(kind, format!("{error}: send another snapshot"))
         })?;
         if !segment.is_last {
             return Ok(vote);
@@ -422,7 +426,7 @@ impl MemberService {
             && let Err(error) = self.machine.save_backup().await
         {
             tracing::warn!("refused a received snapshot: {error}");
-            return Err(unavailable(error));
+            return Err(failed_snapshot(error.kind(), error.to_string()));
         }
         Ok(())
     }
@@ -460,9 +464,9 @@ impl MemberService {
         let proposed = match self.operations.propose_forwarded(commands, context.deadline).await {
             AttemptResult::Done(outcomes) => ProposeReply::Applied(outcomes),
             AttemptResult::NotLeader => ProposeReply::NotLeader,
-            AttemptResult::Refused(reason) | AttemptResult::Failed(reason) => {
-                ProposeReply::Failed(reason)
-            }
+            AttemptResult::Refused(reason)
+            | AttemptResult::Delayed(_, reason)
+            | AttemptResult::Failed(reason) => ProposeReply::Failed(reason),
             AttemptResult::Stopped(reason) => return Err(Status::new(Code::Unavailable, reason)),
         };
         Ok(proposed.encode())
@@ -637,6 +641,10 @@ fn reply<T>(
         AttemptResult::Done(value) => done(value),
         AttemptResult::NotLeader => LeaderReply::NotLeader,
         AttemptResult::Refused(reason) => LeaderReply::Refused(reason),
+        // A reply has no room for the cause. A member of 0.1.6 takes this code for a refusal too.
+        AttemptResult::Delayed(cause, reason) => {
+            return Err(Status::new(Code::InvalidArgument, reason).with_cause(cause));
+        }
         AttemptResult::Failed(reason) => LeaderReply::Failed(reason),
         AttemptResult::Stopped(reason) => return Err(Status::new(Code::Unavailable, reason)),
     })

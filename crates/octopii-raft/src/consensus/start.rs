@@ -56,7 +56,7 @@ use crate::protocol::proposal::Proposer;
 use crate::snapshot::checkpoint::record_path;
 use crate::snapshot::received::{ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
 use crate::store::disk_machine::AnyStateMachine;
-use crate::{released_text, stats};
+use crate::stats;
 
 /// Maximum wait for a dropped node in this process to close its store.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -393,5 +393,5 @@ fn background_tasks(
 }
 
 fn invalid_state(error: impl std::fmt::Display) -> StartError {
-    StartError::InvalidState(released_text::cause(&error))
+    StartError::InvalidState(crate::core::cause(&error))
 }

@@ -4,8 +4,7 @@ use octopii_transport::{Address, NodeId};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::core::Raft;
-use crate::released_text::cause;
+use crate::core::{Raft, cause};
 
 /// Role of a node in its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Consensus, SHUTTING_DOWN};
 use crate::consensus::status::peer_progress;
+use crate::core::cause;
 use crate::error::ConsensusError;
 use crate::member_health::{BrokenLink, MemberHealth};
 use crate::network::local_node::LocalNode;
@@ -26,7 +27,6 @@ use crate::network::message::{self, VersionReply};
 use crate::protocol::member::Member;
 use crate::protocol::version;
 use crate::protocol::wire::WireVote;
-use crate::released_text::cause;
 
 /// Lag in entries up to which a member counts as working where nobody has timed it: under a leader
 /// of an earlier release, and between storing and applying.

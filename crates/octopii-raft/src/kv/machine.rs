@@ -20,7 +20,7 @@ use crate::protocol::version;
 use crate::protocol::wire::{self, read_array, read_bytes};
 use crate::snapshot::header::FIRST_REVISION;
 use crate::state_machine::Rejected;
-use crate::store::disk_machine::{DiskStateMachine, MachineError};
+use crate::store::disk_machine::{DiskStateMachine, MachineError, Objection};
 use crate::store::state::{StateView, StateWriter};
 use crate::store::{Entries, damaged};
 
@@ -124,7 +124,7 @@ impl DiskStateMachine for KvStore {
         members: &BTreeMap<NodeId, u64>,
         voters: &BTreeSet<NodeId>,
         removed: Option<NodeId>,
-    ) -> io::Result<Option<String>> {
+    ) -> io::Result<Option<Objection>> {
         releases::check_voters(state, members, voters, removed)
     }
 

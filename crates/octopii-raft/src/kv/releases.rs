@@ -27,6 +27,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use octopii_rpc::internal::Cause;
 use octopii_transport::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -38,8 +39,8 @@ pub use self::ledger::{
 };
 use crate::kv::message::KeyRange;
 use crate::protocol::{version, wire};
-use crate::released_text::ChangeDelay;
 use crate::state_machine::Rejected;
+use crate::store::disk_machine::Objection;
 use crate::store::state::StateView;
 
 /// Maximum length of a label, a note or an error, in bytes.
@@ -472,7 +473,7 @@ pub(super) fn check_voters(
     members: &BTreeMap<NodeId, u64>,
     voters: &BTreeSet<NodeId>,
     removed: Option<NodeId>,
-) -> io::Result<Option<String>> {
+) -> io::Result<Option<Objection>> {
     let waived =
         removed.map(|node| get::<u64>(state, &numbered(b"hg", node))).transpose()?.flatten();
     for ReleaseRecord { name, versions, .. } in
@@ -484,18 +485,19 @@ pub(super) fn check_voters(
             if let [(only, _)] = version.holders[..]
                 && removed == Some(only)
             {
-                return Ok(Some(format!(
+                return Ok(Some(Objection::Lasting(format!(
                     "only node {only} holds version {number} of the release {name}: keep the node \
                      running until `octopii release status {name}` shows a copy on another node. \
                      If node {only} is gone for good, use --force to give up that version"
-                )));
+                ))));
             }
             let force = if removed.is_some() { ", or use --force" } else { "" };
-            return Ok(Some(format!(
-                "{} {number} of the release {name}: wait until `octopii release status {name}` \
-                 shows that they have a copy{force}",
-                ChangeDelay::MissingCopies.words()
-            )));
+            // Commands of 0.1.6 match "no majority of the new voters holds version".
+            let reason = format!(
+                "no majority of the new voters holds version {number} of the release {name}: wait \
+                 until `octopii release status {name}` shows that they have a copy{force}"
+            );
+            return Ok(Some(Objection::ForNow(Cause::MissingCopies, reason)));
         }
     }
     Ok(None)

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use octopii_rpc::Status;
+use octopii_rpc::internal::Cause;
 use octopii_transport::{ConnectError, Endpoint, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::network::local_node::LocalNode;
-use crate::released_text::is_starting;
-use crate::stats::STILL_STARTING;
+use crate::stats::DialFault;
 
 /// Time for which a failure counts. A node calls a member that it needs more often than this.
 const RECENT: Duration = Duration::from_secs(3);
@@ -31,7 +31,7 @@ pub(crate) struct MemberFailures {
 impl MemberFailures {
     pub(super) fn record_silence(&self, member: NodeId, error: &Status) {
         self.silent.lock().insert(member, Instant::now());
-        if is_starting(error) {
+        if error.cause == Some(Cause::NotServing) {
             self.starting.lock().insert(member, Instant::now());
         }
     }
@@ -70,7 +70,7 @@ impl MemberFailures {
         &self,
         local: &LocalNode,
         endpoint: &Endpoint,
-    ) -> BTreeMap<NodeId, String> {
+    ) -> BTreeMap<NodeId, DialFault> {
         let mut failed = self.failed_dials(local, endpoint);
         let addr_of = |id| local.member(id).map(|member| member.addr);
         failed.retain(|id, error| match error {
@@ -85,8 +85,10 @@ impl MemberFailures {
         }
         let mut starting = self.starting.lock();
         starting.retain(|id, at| at.elapsed() < RECENT && local.member(*id).is_some());
-        let starting = starting.keys().map(|id| (*id, STILL_STARTING.to_owned()));
-        let failed = failed.into_iter().map(|(id, error)| (id, printable(&error.to_string())));
+        let starting = starting.keys().map(|id| (*id, DialFault::Starting));
+        let failed = failed
+            .into_iter()
+            .map(|(id, error)| (id, DialFault::Failed(printable(&error.to_string()))));
         failed.chain(starting).collect()
     }
 

@@ -244,8 +244,10 @@ pub(crate) struct MembershipReply {
     pub(crate) is_member: bool,
 }
 
+/// A change that the leader makes. The methods of `Consensus` describe the variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum MembershipChange {
+#[expect(missing_docs, reason = "the methods describe them")]
+pub enum MembershipChange {
     AddLearner { id: NodeId, addr: octopii_transport::Address },
     Promote { id: NodeId },
     Remove { id: NodeId },
@@ -257,8 +259,10 @@ pub(crate) enum MembershipChange {
 
 /// Whether a change of the voters may give up the good state of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StateLoss {
+pub enum StateLoss {
+    /// The leader refuses such a change.
     Refused,
+    /// The operator has forced the change.
     Accepted,
 }
 

@@ -5,10 +5,9 @@
 use std::time::Duration;
 
 use octopii_rpc::Status;
+use octopii_rpc::internal::Cause;
 use octopii_transport::NodeId;
 use tokio::time::Instant;
-
-use crate::released_text::lacks_space;
 
 /// Shortest and longest pause after a member had no room for a snapshot.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
@@ -50,7 +49,7 @@ impl SnapshotPause {
         room: Option<i64>,
         error: &Status,
     ) {
-        if lacks_space(error) {
+        if error.cause == Some(Cause::NoSpace) {
             // The first shortage may have been brief. After that, even a large store is in transit
             // only a tenth of the time.
             let least = self.since.map_or(FIRST_PAUSE, |_| 10 * begun.elapsed());
@@ -68,25 +67,19 @@ impl SnapshotPause {
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Error, ErrorKind};
+    use std::io::ErrorKind;
 
     use super::*;
+    use crate::error::failed_snapshot;
 
     #[test]
     fn only_a_lack_of_space_begins_a_pause() {
-        let pauses = |error: Error| {
+        let pauses = |kind, message: &str| {
             let mut pause = SnapshotPause::default();
-            let status = Status::new(octopii_rpc::Code::Unavailable, error.to_string());
-            pause.record(2, Instant::now(), None, &status);
+            pause.record(2, Instant::now(), None, &failed_snapshot(kind, message.to_owned()));
             pause.since.is_some()
         };
-        // The words are those of the system.
-        let of_system =
-            |kind| (1..200).map(Error::from_raw_os_error).find(|e| e.kind() == kind).unwrap();
-        assert!(
-            pauses(of_system(ErrorKind::StorageFull))
-                && pauses(of_system(ErrorKind::QuotaExceeded))
-        );
-        assert!(!pauses(of_system(ErrorKind::ConnectionReset)));
+        assert!(pauses(ErrorKind::StorageFull, "") && pauses(ErrorKind::QuotaExceeded, ""));
+        assert!(!pauses(ErrorKind::NotFound, "cannot read /mnt/disk space/state"));
     }
 }

@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep};
 use crate::apply::headroom::SHORT;
 use crate::apply::state::DISPUTED;
 use crate::apply::state::DIVERGED;
+use crate::error::failed_snapshot;
 use crate::network::member_client::{MemberClient, MemberNetwork, NO_ROOM, retry_later};
 use crate::network::message;
 use crate::protocol::member::Member;
@@ -168,7 +169,7 @@ impl MemberNetwork {
         self.endpoint.monitor().record_repeated(EventKind::Snapshot, message);
 
         let _in_transit = self.snapshots_in_transit.subscribe();
-        let unavailable = |error: io::Error| Status::new(Code::Unavailable, error.to_string());
+        let unavailable = |error: io::Error| failed_snapshot(error.kind(), error.to_string());
         let install = |digest, segment| {
             let body = message::InstallRequest { vote, meta: (&meta).into(), digest, segment };
             self.call::<_, WireVote>(to, member, message::INSTALL, body, timeout)
@@ -254,7 +255,10 @@ impl MemberNetwork {
             .set_ack(Some(AckLevel::Verified));
         let sending = async {
             let mut results = self.transfer.execute(Source::stream(reader), vec![addr], plan).await;
-            results.pop().unwrap_or(Err(TransferError::ShuttingDown)).map_err(io::Error::other)
+            results.pop().unwrap_or(Err(TransferError::ShuttingDown)).map_err(|error| match error {
+                TransferError::StorageFull(_) => io::Error::new(io::ErrorKind::StorageFull, error),
+                _ => io::Error::other(error),
+            })
         };
         let ((), receipt) = tokio::try_join!(reading, sending)?;
         Ok(receipt.digest.0)

@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_rpc::internal::Cause;
 use octopii_transport::NodeId;
 
 use crate::protocol::types::StoredMembership;
@@ -92,7 +93,7 @@ pub trait DiskStateMachine: Send + Sync + 'static {
         _incarnations: &BTreeMap<NodeId, u64>,
         _voters: &BTreeSet<NodeId>,
         _removed: Option<NodeId>,
-    ) -> io::Result<Option<String>> {
+    ) -> io::Result<Option<Objection>> {
         Ok(None)
     }
 
@@ -237,4 +238,13 @@ impl StateView {
     fn unless_failed(&self, result: Result<Bytes, MachineError>) -> Result<Bytes, MachineError> {
         self.failure.get().map_or(result, |e| Err(io::Error::new(e.kind(), e.to_string()).into()))
     }
+}
+
+/// The reason why a state needs other voters than those of a change.
+#[derive(Debug)]
+pub enum Objection {
+    /// Waiting can help.
+    ForNow(Cause, String),
+    /// The operator must act.
+    Lasting(String),
 }

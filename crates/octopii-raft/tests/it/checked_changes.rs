@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use octopii_raft::internal::{MembershipChange, StateLoss};
 use octopii_raft::{ConsensusError, RaftConfig};
+use octopii_rpc::Code;
+use octopii_rpc::internal::Cause;
 use octopii_testkit::{eventually, simulated};
 
 use crate::cluster::{Cluster, Node, form, leader};
@@ -51,6 +54,27 @@ async fn removal_that_loses_the_quorum_is_refused() {
 }
 
 /// The learner has caught up before it ends, so its lag does not show the problem.
+#[simulated]
+async fn every_member_says_that_a_refusal_can_end_by_itself() {
+    let (mut cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
+    let learner = cluster.start(4).await;
+    nodes[0].consensus.add_learner(4, learner.addr()).await.unwrap();
+    learner.stop().await;
+    nodes[0].put("k", "v").await.unwrap();
+
+    for Node { consensus, .. } in &nodes {
+        for (id, cause) in [(4, Some(Cause::LearnerBehind)), (5, None)] {
+            let change = MembershipChange::Promote { id };
+            let refusal =
+                consensus.change_for_client(change, StateLoss::Refused).await.unwrap_err();
+            assert_eq!((refusal.code, refusal.cause), (Code::FailedPrecondition, cause));
+        }
+        // Members of 0.1.6 have only these words.
+        let promotion = consensus.promote_learner(4).await;
+        assert_refused(promotion, "cannot be promoted until it has caught up");
+    }
+}
+
 #[simulated]
 async fn dead_learner_gets_no_vote() {
     let (mut cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
@@ -148,7 +172,8 @@ async fn only_intact_voter_is_not_removed_while_it_is_down() {
         damage(&cluster, node).await;
     }
     assert_refused(nodes[0].consensus.remove(3).await, "only good state");
-    nodes[0].consensus.force_removal(3, None).await.unwrap();
+    let removal = MembershipChange::Remove { id: 3 };
+    nodes[0].consensus.change_for_client(removal, StateLoss::Accepted).await.unwrap();
 }
 
 /// A survey waits for the dead member longer than the change can.

@@ -128,13 +128,15 @@ async fn name_that_no_longer_resolves_is_reported() {
     assert!(errors().is_empty(), "silence is no error of the address: {:?}", errors());
 
     hosts.0.lock().unwrap().clear();
-    let error = eventually("the error", async || errors().remove(&4)).await;
+    let error = eventually("the error", async || errors().remove(&4)).await.to_string();
     assert!(error.starts_with("node-4.test:4400 cannot be found"), "{error}");
 
     let other = cluster.start(5).await;
     hosts.0.lock().unwrap().insert("node-4.test".to_owned(), other.addr());
-    eventually("the wrong node", async || errors().get(&4).is_some_and(|it| it.contains("node 5")))
-        .await;
+    eventually("the wrong node", async || {
+        errors().get(&4).is_some_and(|it| it.to_string().contains("node 5"))
+    })
+    .await;
 }
 
 /// Returns the leader and the followers of a cluster of three members with host names.

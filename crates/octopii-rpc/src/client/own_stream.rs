@@ -6,7 +6,7 @@ use octopii_transport::{Connection, RecvStream, SendStream, StreamError};
 
 use super::Client;
 use super::prepared::PreparedCall;
-use crate::status::Advice;
+use crate::status::{Advice, Cause};
 use crate::wire::{INLINE, REFUSED, RESPONSE_OVERHEAD, ResponseFrame, read_response_extras};
 use crate::{Code, ResponseMetadata, Shape, Status};
 
@@ -118,6 +118,7 @@ pub(super) fn unreadable(error: StreamError, kind: impl std::fmt::Debug) -> Stat
                  again"
             ),
         )
+        .with_cause(Cause::NotServing)
         .declined(),
         StreamError::FrameTooLarge { limit, .. } => oversized(limit),
         e => Status::new(Code::Unknown, e.to_string()),

@@ -14,6 +14,7 @@ use crate::call::context::EndOnDrop;
 use crate::call::late;
 use crate::server::handler::{catch_panic, handle};
 use crate::server::{Server, ServerShared};
+use crate::status::Cause;
 use crate::{
     Body, Code, Context, Encoding, MethodInfo, Reply, Request, ResponseStream, Shape, Status,
 };
@@ -113,9 +114,7 @@ async fn run(
     if requests.iter().any(|request| request.len() > options.max_request) {
         let message =
             format!("a request can have at most {} bytes: send less data", options.max_request);
-        return Err(
-            Status::new(Code::InvalidArgument, message).with_details(Status::TOO_LARGE.into())
-        );
+        return Err(Status::new(Code::InvalidArgument, message).with_cause(Cause::TooLarge));
     }
     let body = match requests.len() {
         _ if shape.streams_requests() => Body::Stream(stream::iter(requests).map(Ok).boxed()),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{EXTRAS, ITEM, OK};
+use crate::status::Cause;
 use crate::{Advice, Code, Status};
 
 const MAX_MESSAGE: usize = 4 << 10;
@@ -46,7 +47,10 @@ pub(crate) fn response_head(last: bool, body: usize) -> Result<[u8; 5], Status> 
 /// Encodes a failure as a complete frame, including its length.
 pub(crate) fn failure_frame(status: &Status) -> Bytes {
     let message = &status.message.as_bytes()[..status.message.floor_char_boundary(MAX_MESSAGE)];
-    let details = &status.details[..status.details.len().min(MAX_DETAILS)];
+    let details = match status.cause {
+        Some(cause) if status.details.is_empty() => cause.name(),
+        _ => &status.details[..status.details.len().min(MAX_DETAILS)],
+    };
     let origin = match status.advice {
         _ if status.is_declined() => DECLINED,
         Advice::Elsewhere => HANDLED,
@@ -102,7 +106,11 @@ impl ResponseFrame {
             _ => Advice::Default,
         };
 
-        let status = Status { code: Code::from_byte(code), message, details: frame, advice };
+        let status = Status::new(Code::from_byte(code), message).with_advice(advice);
+        let status = match Cause::named(&frame) {
+            Some(cause) => status.with_cause(cause),
+            None => status.with_details(frame),
+        };
         Some(match (advice, number) {
             (Advice::After(_), _) => status,
             (Advice::WhenFree, _) | (_, DECLINED) => status.declined(),
@@ -149,6 +157,19 @@ mod tests {
         let bytes = failure_frame(&full);
         assert_eq!(bytes, b"\x08\0\0\0\x08\x04\0\0\0\0\0\0"[..]);
         assert_eq!(ResponseFrame::decode(bytes.slice(4..)), ResponseFrame::Failed(full));
+    }
+
+    #[test]
+    fn a_cause_is_sent_in_the_place_of_the_details() {
+        let status = Status::new(Code::InvalidArgument, "no").with_cause(Cause::TooLarge);
+        let bytes = failure_frame(&status).slice(4..);
+        assert_eq!(bytes, b"\x03\0\0\0\0\0\x02\0nooctopii.too_large"[..]);
+        let back = ResponseFrame::decode(bytes).single().unwrap_err();
+        assert_eq!((back.cause, back.details.len()), (Some(Cause::TooLarge), 0));
+
+        let bytes = failure_frame(&status.with_details("why".into())).slice(4..);
+        let back = ResponseFrame::decode(bytes).single().unwrap_err();
+        assert_eq!((back.cause, &back.details[..]), (None, &b"why"[..]));
     }
 
     #[test]

@@ -188,8 +188,7 @@ async fn a_wrong_response_type_is_an_error_before_the_call() {
     assert_eq!(client.call::<_, u32>(to, "bank.book", &payment, SOON).await.unwrap(), 7);
 }
 
-/// Types with the same encoding are interchangeable. Raw bytes and peers without reflection are not
-/// checked.
+/// Types with the same encoding are interchangeable. Raw bytes are not checked.
 #[simulated]
 async fn calls_with_the_same_encoding_pass() {
     let (a, b) = pair();

@@ -12,11 +12,11 @@ use octopii_testkit::{DEADLINE, simulated};
 use octopii_transport::{Address, Endpoint, StreamKind};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::codecs::{Filter, filter};
 use crate::samples::{
-    External, Internal, Order, Pair, Sample, for_each_sample, order_without_discount,
+    External, Internal, Order, Sample, for_each_sample, order_without_discount,
 };
 use crate::{SOON, pair, serve};
 

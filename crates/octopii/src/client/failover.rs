@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use octopii_rpc::internal::Cause;
 use octopii_rpc::{Advice, Code, Status};
 use octopii_transport::Connection;
 use octopii_transport::internal::RUNS_OLDER_VERSION;
@@ -14,7 +15,6 @@ use super::Client;
 use super::member_connections::MemberConnections;
 use crate::certificates::issuing::ADMINISTRATION;
 use crate::certificates::revocation::REVOKE;
-use crate::released_text::names_quorum;
 use crate::service::QUORUM;
 use crate::service::commands::{AGREED_TYPES, PROPOSE_TYPED};
 
@@ -224,7 +224,7 @@ impl Client {
 
 /// Returns whether a request has timed out, and its error does not name a missing quorum yet.
 fn is_late_without_cause(status: &Status) -> bool {
-    status.code == Code::DeadlineExceeded && !names_quorum(&status.message)
+    status.code == Code::DeadlineExceeded && status.cause != Some(Cause::NoQuorum)
 }
 
 fn explain_missing_method(mut status: Status) -> Status {

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_macros::compile_once;
-use octopii_raft::internal::{ChangeDelay, Survey};
+use octopii_raft::internal::Survey;
+use octopii_rpc::internal::Cause;
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, NodeId};
 use tokio::time::Instant;
 
 use super::Client;
 use super::failover::RetryRule;
-use crate::released_text::names_quorum;
 use crate::service::{FORCE_REMOVAL, MEMBER, MembershipChange, NodeStatus, STATUS, SURVEY};
 
 /// Longest search for a member with a quorum, before a request that goes to one node only.
@@ -102,18 +102,18 @@ impl Client {
             let Err(refusal) = self.ask_for_change(end, method, body.clone()).await else {
                 return Ok(());
             };
-            let Some(delay) = ChangeDelay::of(&refusal) else { return Err(refusal) };
-            let attempt_time = match delay {
-                ChangeDelay::Unconfirmed if rule == IfUnconfirmed::Fail => return Err(refusal),
+            let attempt_time = match refusal.cause {
                 // The client cannot poll for this, so it must retry. Allow as much time as the
                 // refused attempt took.
-                ChangeDelay::Unconfirmed => PAUSE + (self.executor().now() - begun),
-                ChangeDelay::LearnerBehind => PAUSE,
-                ChangeDelay::MissingCopies if learner.is_some() => PAUSE,
+                Some(Cause::Unconfirmed) if rule == IfUnconfirmed::Retry => {
+                    PAUSE + (self.executor().now() - begun)
+                }
+                Some(Cause::LearnerBehind) => PAUSE,
                 // A removal adds no voter, and the remaining voters have had time to copy.
-                ChangeDelay::MissingCopies => return Err(refusal),
+                Some(Cause::MissingCopies) if learner.is_some() => PAUSE,
+                _ => return Err(refusal),
             };
-            if reported.replace(delay) != Some(delay) {
+            if std::mem::replace(&mut reported, refusal.cause) != refusal.cause {
                 tracing::warn!(
                     "waiting until the timeout, because the leader still refuses the change ({})",
                     refusal.message
@@ -169,7 +169,7 @@ impl Client {
         if let Err(status) = &mut answer
             && status.code == Code::DeadlineExceeded
             && !has_quorum
-            && !names_quorum(&status.message)
+            && status.cause != Some(Cause::NoQuorum)
         {
             status.message = format!("{NO_QUORUM} ({})", status.message);
         }

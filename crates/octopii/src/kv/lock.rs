@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use octopii_macros::compile_once;
-use octopii_raft::internal::is_read_of_diverged_node;
 use octopii_raft::{LockCommand, LockState};
+use octopii_rpc::internal::Cause;
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -365,7 +365,7 @@ impl Lock {
         let has_lasted = match self.lease.kv.entry(&self.key).await {
             // The cluster was formed anew.
             Err(status) if status.code == Code::FailedPrecondition => false,
-            Err(status) if is_read_of_diverged_node(&status) => {
+            Err(status) if status.cause == Some(Cause::Unreadable) => {
                 let deletion = self.lease.kv.transaction().when_holding(&self).delete(&self.key);
                 deletion.commit().await?.succeeded
             }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use octopii::internal::ChangeDelay;
+use octopii::internal::Cause;
 use octopii::raft::MembershipChange;
 use octopii::{Client, NodeId};
 use serde_json::json;
@@ -57,7 +57,7 @@ pub(super) async fn force(
             None => MembershipChange::Remove { id: old },
         };
         match client.change_before_force(&change).await {
-            Err(refusal) if ChangeDelay::of(&refusal) == Some(ChangeDelay::Unconfirmed) => {
+            Err(refusal) if refusal.cause == Some(Cause::Unconfirmed) => {
                 warn_of_loss("none of them has applied the log in time");
                 may_lose_writes = true;
                 needs_force = true;

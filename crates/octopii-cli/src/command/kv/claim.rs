@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use octopii::internal::is_read_of_diverged_node;
+use octopii::internal::Cause;
 use octopii::kv::{KeyRange, Lease, Lock};
 use octopii::{Code, Kv, Status};
 use tokio::time::sleep;
@@ -68,7 +68,7 @@ impl KeyClaim {
             Self::Lock(lock) => lock.release_checked().await,
             Self::Key { lease, key, revision } => {
                 let has_lasted = match unchanged_at(kv, &key, revision).await {
-                    Err(status) if is_read_of_diverged_node(&status) => {
+                    Err(status) if status.cause == Some(Cause::Unreadable) => {
                         let deletion = kv.transaction().when_revision(&key, revision).delete(&key);
                         deletion.commit().await?.succeeded
                     }

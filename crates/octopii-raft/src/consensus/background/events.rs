@@ -18,7 +18,6 @@ use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
 use crate::network::removal::RemovalDetector;
 use crate::protocol::types::{StoredMembership, TypeConfig};
-use crate::released_text;
 use crate::store::HOW_TO_REPAIR;
 
 type RaftMetrics = openraft::RaftMetrics<TypeConfig>;
@@ -64,7 +63,7 @@ pub(crate) async fn run(local: LocalNode, network: MemberNetwork, removal: Arc<R
     let state = local.raft.metrics().borrow_watched().running_state.clone();
     let cause = match state {
         Ok(()) | Err(Fatal::Stopped) => local.stop_reason.get().cloned(),
-        Err(error) => Some(released_text::cause(&error)),
+        Err(error) => Some(crate::core::cause(&error)),
     };
     if let Some(cause) = cause {
         tracing::error!(target: "octopii::node", node = local.node_id, "consensus has stopped: {cause}");

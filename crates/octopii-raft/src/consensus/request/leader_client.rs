@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use octopii_rpc::internal::Cause;
 use octopii_rpc::{Code, Status};
 use octopii_transport::{Backoff, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -43,6 +44,8 @@ pub(crate) enum LeaderAnswer {
     Outcomes(Vec<CommandOutcome>),
     ReadIndex(u64),
     Changed,
+    /// The change is not possible yet, for a cause that can end by itself.
+    Delayed(Cause, String),
     Upgraded(Upgraded),
     Restarted(Vec<bool>),
 }
@@ -139,6 +142,9 @@ impl LeaderClient {
             };
             match attempt {
                 AttemptResult::Done(answer) => return Ok(answer),
+                AttemptResult::Delayed(cause, reason) => {
+                    return Ok(LeaderAnswer::Delayed(cause, reason));
+                }
                 AttemptResult::Refused(reason) if matches!(request, LeaderRequest::Change(..)) => {
                     return Err(ConsensusError::Refused(reason));
                 }
@@ -279,6 +285,11 @@ impl LeaderClient {
             Ok(LeaderReply::NotLeader) => AttemptResult::NotLeader,
             Ok(LeaderReply::Refused(reason)) => AttemptResult::Refused(reason),
             Ok(LeaderReply::Failed(reason)) => AttemptResult::Failed(reason),
+            Err(Status { code: Code::InvalidArgument, cause: Some(cause), message, .. })
+                if matches!(request, LeaderRequest::Change(..)) =>
+            {
+                AttemptResult::Delayed(cause, message)
+            }
             Err(status) => to_attempt(&status),
         }
     }
@@ -313,6 +324,7 @@ impl<T> AttemptResult<T> {
             Self::Done(value) => AttemptResult::Done(f(value)),
             Self::NotLeader => AttemptResult::NotLeader,
             Self::Refused(reason) => AttemptResult::Refused(reason),
+            Self::Delayed(cause, reason) => AttemptResult::Delayed(cause, reason),
             Self::Failed(reason) => AttemptResult::Failed(reason),
             Self::Stopped(reason) => AttemptResult::Stopped(reason),
         }

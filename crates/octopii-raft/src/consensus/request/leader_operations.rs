@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_rpc::internal::Cause;
 use octopii_transport::{Address, ConnectError, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -16,7 +17,7 @@ use crate::config::RaftConfig;
 use crate::consensus::request::working_members::{
     UnfitMember, check_member, check_next_leader, wait_until_caught_up,
 };
-use crate::core::muted;
+use crate::core::{cause, muted};
 use crate::error::SHUT_DOWN;
 use crate::network::copy_guard::STILL_COPY;
 use crate::network::local_node::LocalNode;
@@ -26,7 +27,6 @@ use crate::protocol::member::Member;
 use crate::protocol::proposal::{CommandOutcome, EntryContent};
 use crate::protocol::types::{LeaderId, StoredMembership, TypeConfig};
 use crate::protocol::wire;
-use crate::released_text::cause;
 
 /// Result of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,6 +36,8 @@ pub(crate) enum AttemptResult<T> {
     NotLeader,
     /// The request is not possible. Contains the reason.
     Refused(String),
+    /// A change of the voters is not possible yet, for a cause that can end by itself.
+    Delayed(Cause, String),
     /// The attempt failed. Another one may succeed.
     Failed(String),
     /// Consensus on the node has stopped.
@@ -97,7 +99,9 @@ impl LeaderOperations {
         match self.change_as_leader(change, loss, deadline).await {
             // The checks take time. A node that has lost the leadership meanwhile sees no progress
             // of the members, and its successor may reach those that it does not.
-            AttemptResult::Refused(_) if self.term_as_leader() != Some(term) => {
+            AttemptResult::Refused(_) | AttemptResult::Delayed(..)
+                if self.term_as_leader() != Some(term) =>
+            {
                 AttemptResult::NotLeader
             }
             attempt => attempt,

@@ -16,14 +16,13 @@ use octopii_transport::NodeId;
 use parking_lot::Mutex;
 
 use crate::consensus::request::leader_operations::AttemptResult;
-use crate::core::muted;
+use crate::core::{cause, muted};
 use crate::network::copy_guard::STILL_COPY;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
 use crate::network::message;
 use crate::protocol::types::{LeaderId, StoredMembership, Vote, is_majority};
 use crate::protocol::wire::WireVote;
-use crate::released_text::cause;
 
 /// Time after which the leader asks all voters, instead of only the previous majority.
 const ASK_ALL_AFTER: Duration = Duration::from_millis(5);

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use octopii_rpc::internal::Cause;
 use octopii_transport::NodeId;
 use octopii_transport::internal::WorkClass;
 use openraft::ChangeMembers;
@@ -22,7 +23,7 @@ use crate::consensus::request::working_members::{
 use crate::member_health::MemberHealth;
 use crate::network::message::{self, StateLoss};
 use crate::protocol::proposal::Command;
-use crate::released_text::ChangeDelay;
+use crate::store::disk_machine::Objection;
 
 impl LeaderOperations {
     /// Makes a learner a voter, unless there are `enough` voters.
@@ -96,11 +97,14 @@ impl LeaderOperations {
         let end = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
         match wait_until_caught_up(&self.local, id, end).await {
             Ok(()) => AttemptResult::Done(()),
-            Err(lag) => AttemptResult::Refused(format!(
-                "learner {id} lags by {lag} Raft log entries, and {}: check that it runs, and try \
-                 again with a longer --timeout",
-                ChangeDelay::LearnerBehind.words()
-            )),
+            // Commands of 0.1.6 match "cannot be promoted until it has caught up".
+            Err(lag) => AttemptResult::Delayed(
+                Cause::LearnerBehind,
+                format!(
+                    "learner {id} lags by {lag} Raft log entries, and cannot be promoted until it \
+                     has caught up: check that it runs, and try again with a longer --timeout"
+                ),
+            ),
         }
     }
 
@@ -179,7 +183,9 @@ impl LeaderOperations {
                 return Err(AttemptResult::Refused(reason));
             }
         }
-        let health = self.test_voters(voters, loss, deadline).await.map_err(|error| match error {
+        let health =
+            self.test_voters(voters, loss, deadline).await.map_err(|error| {
+                match error {
             VoterChangeError::NoQuorum(faults) if removed.is_some() => {
                 AttemptResult::Failed(format!("no majority of the voters is working: {faults}"))
             }
@@ -194,12 +200,16 @@ impl LeaderOperations {
                  these members, as `octopii cluster status` describes. To accept the loss of \
                  acknowledged writes, use `remove` or `replace` with --force"
             )),
-            VoterChangeError::Unconfirmed => AttemptResult::Refused(format!(
-                "{}, so it is unknown whether one has the state of the leader: try again with a \
-                 longer --timeout, or accept the risk with --force",
-                ChangeDelay::Unconfirmed.words()
-            )),
-        })?;
+            // Commands of 0.1.6 match "no remaining voter has applied the log yet".
+            VoterChangeError::Unconfirmed => AttemptResult::Delayed(
+                Cause::Unconfirmed,
+                "no remaining voter has applied the log yet, so it is unknown whether one has the \
+                 state of the leader: try again with a longer --timeout, or accept the risk with \
+                 --force"
+                    .to_owned(),
+            ),
+        }
+            })?;
         if let Some(id) = added
             && loss == StateLoss::Refused
         {
@@ -286,8 +296,14 @@ impl LeaderOperations {
             self.network.machine.read_even_if_doubtful(WorkClass::Cluster, move |state| {
                 machine.check_voters(state, &members, &voters, removed)
             });
-        let objection = checking.await.unwrap_or_else(|error| Some(error.to_string()));
-        objection.map_or(Ok(()), |reason| Err(AttemptResult::Refused(reason)))
+        match checking.await {
+            Ok(None) => Ok(()),
+            Ok(Some(Objection::ForNow(cause, reason))) => {
+                Err(AttemptResult::Delayed(cause, reason))
+            }
+            Ok(Some(Objection::Lasting(reason))) => Err(AttemptResult::Refused(reason)),
+            Err(error) => Err(AttemptResult::Refused(error.to_string())),
+        }
     }
 }
 

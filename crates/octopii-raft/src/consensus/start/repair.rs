@@ -16,11 +16,10 @@ use crate::apply::state::SharedMachine;
 use crate::consensus::start::recovery::{
     DisputedState, SnapshotRecovery, SnapshotRequestError, SnapshotSupplier,
 };
-use crate::core::muted;
+use crate::core::{cause, muted};
 use crate::error::{SnapshotError, StartError};
 use crate::network::message::{self, MemberRequest, SegmentReply, SegmentRequest};
 use crate::protocol::types::SnapshotMeta;
-use crate::released_text::cause;
 use crate::snapshot::file::RESERVED_FOR_LOG;
 use crate::snapshot::restore::repair_request;
 use crate::snapshot::segment::SegmentPosition;

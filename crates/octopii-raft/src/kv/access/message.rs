@@ -2,13 +2,13 @@
 //! keep their order.
 
 use bytes::Bytes;
+use octopii_rpc::internal::Cause;
 use octopii_rpc::{Code, Status};
 use octopii_transport::Rights;
 use serde::{Deserialize, Serialize};
 
 use crate::kv::releases::Change;
 use crate::protocol::wire;
-use crate::released_text::is_rejection;
 
 /// Start of a prefix that names a release. The stored form of a token thus stays the same, and an
 /// earlier node sees a token that is limited to keys which nobody uses.
@@ -109,12 +109,6 @@ pub enum TokenRefusal {
 }
 
 impl TokenRefusal {
-    /// Returns whether `status` is this refusal.
-    pub fn is(self, status: &Status) -> bool {
-        let (code, message) = self.describe();
-        is_rejection(status, code, message)
-    }
-
     fn describe(self) -> (Code, &'static str) {
         match self {
             Self::Revoked => (Code::PermissionDenied, "the token is revoked"),
@@ -144,7 +138,12 @@ impl TokenRefusal {
 impl From<TokenRefusal> for Status {
     fn from(refusal: TokenRefusal) -> Self {
         let (code, message) = refusal.describe();
-        Self::new(code, message).nested()
+        let cause = match refusal {
+            TokenRefusal::Revoked => Some(Cause::TokenRevoked),
+            TokenRefusal::KeyReused => Some(Cause::KeyReused),
+            _ => None,
+        };
+        Self { cause, ..Self::new(code, message) }.nested()
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use octopii_raft::internal::{BrokenLink, DISK_HANGS, MemberHealth, STILL_STARTING};
+use octopii_raft::internal::{BrokenLink, DISK_HANGS, DialFault, MemberHealth};
 use octopii_transport::NodeId;
 
 use crate::service::health::Report;
@@ -46,17 +46,18 @@ impl OutageCauses {
                     causes.refused.insert(to, (id, reason.clone()));
                 }
             }
-            for (&to, error) in &report.member_faults.dial_errors {
+            for (&to, fault) in &report.member_faults.dial_errors {
                 // While a name does not resolve, its earlier address can still work.
                 let is_reached = standing.running.contains(&to)
                     && !standing.cuts.contains(&BrokenLink { from: id, to });
                 if is_reached || revoked.contains(&to) {
                     continue;
                 }
-                if error == STILL_STARTING {
-                    causes.starting.insert(to);
-                } else {
-                    causes.dial_errors.insert(to, (id, error.clone()));
+                match fault {
+                    DialFault::Starting => _ = causes.starting.insert(to),
+                    DialFault::Failed(error) => {
+                        _ = causes.dial_errors.insert(to, (id, error.clone()))
+                    }
                 }
             }
         }

@@ -1,4 +1,4 @@
-use octopii_raft::internal::{RevisionDifference, STILL_STARTING};
+use octopii_raft::internal::{DialFault, RevisionDifference};
 
 use super::*;
 
@@ -173,7 +173,7 @@ fn repair_is_advised_only_if_it_can_work_and_has_not_begun() {
     assert!(advice(&[2, 4, 5, 6], 3, behind).contains("start the other voters"));
 
     let starting =
-        |it: &mut Report| it.member_faults.dial_errors = [(3, STILL_STARTING.to_owned())].into();
+        |it: &mut Report| it.member_faults.dial_errors = [(3, DialFault::Starting)].into();
     assert!(advice(&[3, 6], 3, starting).ends_with("so wait"));
     // The report of node 2 no longer has the mark.
     assert!(advice(&[6], 2, |_| {}).ends_with("so wait"));
@@ -197,7 +197,7 @@ fn leader_decides_who_has_caught_up() {
 
 #[test]
 fn dial_error_is_named_only_for_a_member_that_is_not_reached() {
-    let errors = [3, 4].map(|id| (id, "pod cannot be found".to_owned()));
+    let errors = [3, 4].map(|id| (id, DialFault::Failed("pod cannot be found".to_owned())));
     let verdict = judge(&[4, 6], |it| it.member_faults.dial_errors.extend(errors.clone()));
     assert_eq!(verdict.warnings, ["node 1 cannot connect to node 4: pod cannot be found"]);
     assert_eq!([3, 4].map(|id| verdict.explains_silence(id)), [false, true]);
@@ -208,7 +208,7 @@ fn node_that_tells_its_status_is_not_starting() {
     let leading = leader(1, 2);
     let without_consensus = NodeStatus { role: "none".to_owned(), ..leader(3, 0) };
     let mut report = Report { node_id: 1, ..Report::default() };
-    report.member_faults.dial_errors.extend([3, 4].map(|id| (id, STILL_STARTING.to_owned())));
+    report.member_faults.dial_errors.extend([3, 4].map(|id| (id, DialFault::Starting)));
 
     let statuses = [&leading, &without_consensus];
     let verdict = Verdict::new(&leading.members, &statuses, &[report], &|id| id >= 3);

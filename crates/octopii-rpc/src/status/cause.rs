@@ -1,0 +1,63 @@
+//! Causes of failures that Octopii itself acts on.
+
+/// Why a call has failed, where its [`Code`](crate::Code) does not say enough.
+///
+/// On the wire, the name of a cause takes the place of the details. A peer of 0.1.6 sends only
+/// [`TooLarge`](Self::TooLarge), so a status without a cause must get a safe answer too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    /// A command or a local call exceeds a limit of size.
+    TooLarge,
+    /// The peer has accepted the connection, but serves no calls on it. It starts or stops.
+    NotServing,
+    /// No majority has confirmed the request in time.
+    NoQuorum,
+    /// The node cannot answer from its own state. It still forwards writes.
+    Unreadable,
+    /// A member has no disk space for a snapshot.
+    NoSpace,
+    /// The new voter lacks entries of the log.
+    LearnerBehind,
+    /// The new voters lack a version of a release.
+    MissingCopies,
+    /// No remaining voter has applied enough of the log to be compared with the leader.
+    Unconfirmed,
+    /// The token of the request is revoked.
+    TokenRevoked,
+    /// The idempotency key belongs to another command.
+    KeyReused,
+}
+
+impl Cause {
+    const ALL: [Self; 10] = [
+        Self::TooLarge,
+        Self::NotServing,
+        Self::NoQuorum,
+        Self::Unreadable,
+        Self::NoSpace,
+        Self::LearnerBehind,
+        Self::MissingCopies,
+        Self::Unconfirmed,
+        Self::TokenRevoked,
+        Self::KeyReused,
+    ];
+
+    pub(crate) fn name(self) -> &'static [u8] {
+        match self {
+            Self::TooLarge => b"octopii.too_large",
+            Self::NotServing => b"octopii.not_serving",
+            Self::NoQuorum => b"octopii.no_quorum",
+            Self::Unreadable => b"octopii.unreadable",
+            Self::NoSpace => b"octopii.no_space",
+            Self::LearnerBehind => b"octopii.learner_behind",
+            Self::MissingCopies => b"octopii.missing_copies",
+            Self::Unconfirmed => b"octopii.unconfirmed",
+            Self::TokenRevoked => b"octopii.token_revoked",
+            Self::KeyReused => b"octopii.key_reused",
+        }
+    }
+
+    pub(crate) fn named(name: &[u8]) -> Option<Self> {
+        Self::ALL.into_iter().find(|cause| cause.name() == name)
+    }
+}
