@@ -15,7 +15,7 @@ use octopii_transport::internal::{PerClass, WorkClass};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
-use tokio::task::{JoinHandle, block_in_place, unconstrained, yield_now};
+use tokio::task::{JoinHandle, block_in_place, unconstrained};
 use tokio::time::Instant;
 
 /// Threads for the work of nodes, isolated from those of the application.
@@ -190,13 +190,14 @@ impl OctopiiRuntime {
     /// [`blocking_threads`](RuntimeOptions::blocking_threads), 64 by default. If about that many do
     /// so at once, no thread is left for the work that they wait for. After five seconds without a
     /// free thread, the handlers beyond half of that number panic, which fails their calls and
-    /// frees the runtime.
+    /// frees the runtime. The same holds for tasks from [`spawn`](Self::spawn). Blocking work and
+    /// tasks from `tokio::spawn` wait without that limit.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
         let outer = Handle::try_current().ok();
         let is_nested = outer.is_some();
         let permits = BLOCKING_PERMITS.with(|own| own.get().cloned());
         let permit = match &permits {
-            Some(permits) if is_worker() => Some(permits.try_acquire()),
+            Some(permits) if Executor::is_in_task() => Some(permits.try_acquire()),
             _ => None,
         };
         let lacks_permit = matches!(permit, Some(Err(_)));
@@ -274,14 +275,6 @@ impl Drop for RuntimeThreads {
     }
 }
 
-/// Returns whether this thread runs async tasks, as opposed to blocking work. tokio has no stable
-/// function for that, but only a worker keeps the waker of `yield_now` for later.
-fn is_worker() -> bool {
-    let unpark = Arc::new(ThreadWaker(thread::current()));
-    let _ = pin!(yield_now()).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&unpark))));
-    Arc::strong_count(&unpark) > 1
-}
-
 /// Returns a function to call repeatedly. It panics if `runtime` has had no free thread for
 /// [`MAX_STALL`].
 fn stall_check(runtime: Handle) -> impl FnMut() {
@@ -323,11 +316,15 @@ mod tests {
 
     /// Blocking work has its own thread, so it may wait in `block_on` for any time.
     #[test]
-    fn only_async_tasks_count_as_workers() {
+    fn only_async_tasks_count_as_handlers() {
         let runtime = OctopiiRuntime::new(1);
-        let task = runtime.spawn(async { (is_worker(), block_in_place(is_worker)) });
-        assert_eq!(runtime.block_on(task).unwrap(), (true, false));
-        assert!(!runtime.block_on(runtime.executor.blocking(is_worker)));
+        let executor = runtime.executor();
+        assert!(runtime.block_on(runtime.spawn(async { Executor::is_in_task() })).unwrap());
+        assert!(runtime.block_on(executor.run(async { Executor::is_in_task() })).unwrap());
+
+        assert!(!runtime.block_on(executor.blocking(Executor::is_in_task)));
+        let of_application = async { tokio::task::spawn_blocking(Executor::is_in_task).await };
+        assert!(!runtime.block_on(runtime.spawn(of_application)).unwrap().unwrap());
     }
 
     /// An earlier implementation panicked when the runtime was dropped in async code.

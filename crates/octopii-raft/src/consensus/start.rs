@@ -55,8 +55,8 @@ use crate::network::removal::RemovalDetector;
 use crate::protocol::proposal::Proposer;
 use crate::snapshot::checkpoint::record_path;
 use crate::snapshot::received::{ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
-use crate::store::disk_machine::AnyStateMachine;
 use crate::stats;
+use crate::store::disk_machine::AnyStateMachine;
 
 /// Maximum wait for a dropped node in this process to close its store.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);

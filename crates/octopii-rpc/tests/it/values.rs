@@ -15,9 +15,7 @@ use rand::rngs::StdRng;
 use serde_json::Value;
 
 use crate::codecs::{Filter, filter};
-use crate::samples::{
-    External, Internal, Order, Sample, for_each_sample, order_without_discount,
-};
+use crate::samples::{External, Internal, Order, Sample, for_each_sample, order_without_discount};
 use crate::{SOON, pair, serve};
 
 /// A server and a client of it.

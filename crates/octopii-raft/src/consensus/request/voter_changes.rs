@@ -183,9 +183,8 @@ impl LeaderOperations {
                 return Err(AttemptResult::Refused(reason));
             }
         }
-        let health =
-            self.test_voters(voters, loss, deadline).await.map_err(|error| {
-                match error {
+        let health = self.test_voters(voters, loss, deadline).await.map_err(|error| {
+            match error {
             VoterChangeError::NoQuorum(faults) if removed.is_some() => {
                 AttemptResult::Failed(format!("no majority of the voters is working: {faults}"))
             }
@@ -209,7 +208,7 @@ impl LeaderOperations {
                     .to_owned(),
             ),
         }
-            })?;
+        })?;
         if let Some(id) = added
             && loss == StateLoss::Refused
         {
