@@ -33,6 +33,7 @@ mod kv;
 mod log;
 mod member_health;
 mod network;
+mod old_data;
 mod protocol;
 mod snapshot;
 mod state_machine;

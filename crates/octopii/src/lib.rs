@@ -108,6 +108,7 @@ pub mod internal;
 #[cfg(doctest)]
 mod manual;
 pub mod metrics;
+mod old_data;
 pub mod release;
 mod replicated;
 mod restored;

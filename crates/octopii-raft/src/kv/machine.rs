@@ -16,13 +16,13 @@ use crate::kv::message::{
 use crate::kv::releases::{self, Change};
 use crate::kv::rights::guard;
 use crate::kv::{keys, locks};
-use crate::protocol::version;
-use crate::protocol::wire::{self, read_array, read_bytes};
+use crate::old_data;
+use crate::protocol::{version, wire};
 use crate::snapshot::header::FIRST_REVISION;
 use crate::state_machine::Rejected;
+use crate::store::Entries;
 use crate::store::disk_machine::{DiskStateMachine, MachineError, Objection};
 use crate::store::state::{StateView, StateWriter};
-use crate::store::{Entries, damaged};
 
 /// Number of keys that a command changes in about a millisecond.
 const FEW_KEYS: usize = 128;
@@ -144,28 +144,13 @@ impl DiskStateMachine for KvStore {
         answer(state, query).inspect_err(|error| record_damage(state, error))
     }
 
-    /// Reads the snapshot of the earlier store in memory: the number of keys, then each key and
-    /// value.
     fn import<'a>(&self, snapshot: &'a mut (dyn Read + Send)) -> io::Result<Entries<'a>> {
-        let mut left = u64::from_le_bytes(read_array(snapshot)?);
-        let mut next = move || {
-            if left == 0 {
-                let is_end = snapshot.read(&mut [0])? == 0;
-                return if is_end {
-                    Ok(None)
-                } else {
-                    Err(damaged("it belongs to another state machine"))
-                };
-            }
-            left -= 1;
-            let key = read_bytes(snapshot)?;
-            let value = read_bytes(snapshot)?;
-            Ok(Some((
-                keys::stored_key(&key).into(),
-                keys::stored_value(FIRST_REVISION, FIRST_REVISION, None, &value),
-            )))
-        };
-        Ok(Box::new(std::iter::from_fn(move || next().transpose())))
+        let entries = old_data::read_store_in_memory(snapshot)?.map(|entry| {
+            let (key, value) = entry?;
+            let value = keys::stored_value(FIRST_REVISION, FIRST_REVISION, None, &value);
+            Ok((keys::stored_key(&key).into(), value))
+        });
+        Ok(Box::new(entries))
     }
 }
 

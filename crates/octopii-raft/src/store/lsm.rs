@@ -31,6 +31,7 @@ use super::{
     Entries, HEADER_KEY, Store, StoreChanges, StoreKey, StoreSize, StoreView, ValueHead, damaged,
     uncached,
 };
+use crate::old_data;
 
 /// Free disk space that the garbage collection leaves to the log, to checkpoints and to
 /// compactions.
@@ -75,10 +76,11 @@ impl LsmStore {
         })?;
         verify_manifests(dir)?;
         let mut database = open_database(dir, cache_bytes)?;
-        let outdated = options::outdated(&database)?;
+        let outdated =
+            old_data::outdated_keyspaces(&database, options::current).map_err(convert)?;
         if !outdated.is_empty() {
             // The store works without them, so a full disk must not keep it from starting.
-            if let Err(error) = options::update(dir, &outdated) {
+            if let Err(error) = old_data::update_index_options(dir, &outdated) {
                 tracing::warn!(
                     "cannot update the storage engine's options, so the store runs with the old \
                      options until the next start: {}",

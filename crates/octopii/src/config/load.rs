@@ -4,14 +4,15 @@ use std::ffi::OsString;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use octopii_vfs::RealVfs;
 use octopii_vfs::internal::{ContentKind, classify_content};
-use octopii_vfs::{RealVfs, Vfs};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::keys::{ConfigDraft, KEYS, SettingKey, SettingValue};
 use super::variables::{Misspelling, find_misspelt_variable, unknown_variables};
 use super::{Config, ConfigError};
+use crate::old_data;
 
 /// Maximum size of a configuration file in bytes.
 const MAX_FILE: u64 = 1 << 20;
@@ -87,27 +88,8 @@ fn locate_data_dir(file: &Path, data_dir: &Path) -> Result<PathBuf, String> {
         return Ok(data_dir.to_owned());
     }
 
-    // Up to 0.1.6, the node has put its data below the working directory.
     let beside_file = file.with_file_name("").join(data_dir);
-    let with_data = |dir: &Path| RealVfs.canonicalize(&dir.join("node.toml")).ok();
-    match (with_data(&beside_file), with_data(data_dir)) {
-        (Some(new), Some(old)) if new != old => Err(format!(
-            "data_dir is relative, and both {} and {} belong to a node: write the absolute path \
-             of the right directory into the file",
-            new.display(),
-            old.display()
-        )),
-        (None, Some(old)) => {
-            tracing::warn!(
-                "data_dir is relative to {}, but this node's data is in {}: write that path into \
-                 the file",
-                file.display(),
-                old.with_file_name("").display()
-            );
-            Ok(data_dir.to_owned())
-        }
-        _ => Ok(beside_file),
-    }
+    old_data::choose_data_dir(file, data_dir, beside_file)
 }
 
 /// A value for the key at this position of [`KEYS`].

@@ -111,7 +111,10 @@ fn lookups_are_cheap_in_a_store_of_the_first_release() {
     // The new options outlast the merges of the tree in which fjall stores them.
     for _ in 0..4 {
         let mut store = open(dir.path());
-        assert_eq!(options::outdated(&store.database).unwrap(), [0; 0]);
+        assert_eq!(
+            old_data::outdated_keyspaces(&store.database, options::current).unwrap(),
+            [0; 0]
+        );
         store.renew_spare().unwrap();
     }
     let mut store = open(dir.path());
