@@ -69,8 +69,8 @@ const CLOSE_DELAY: Duration = Duration::from_secs(1);
 /// a new client. Once a client has reached a restored or recovered cluster, it skips the members
 /// that still run the old cluster.
 ///
-/// The client tells clusters apart by a random *formation id*, which a cluster gets when every
-/// member runs 0.1.2:
+/// The client tells clusters apart by a random *formation id*, which a cluster gets from its first
+/// leader:
 ///
 /// - The client concludes that its cluster was re-created when more than half of its nodes answer
 ///   with another id. With fewer such nodes, it reports an outage.

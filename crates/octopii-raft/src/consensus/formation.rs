@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::Consensus;
 
 /// The cluster of a node, as far as the node knows it without a quorum. The default stands for a
-/// node of an earlier release.
+/// node without consensus.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Formation {

@@ -28,8 +28,8 @@ use crate::protocol::member::Member;
 use crate::protocol::version;
 use crate::protocol::wire::WireVote;
 
-/// Lag in entries up to which a member counts as working where nobody has timed it: under a leader
-/// of an earlier release, and between storing and applying.
+/// Lag in entries up to which a member counts as working where nobody has timed it: without a
+/// report of the leader, and between storing and applying.
 pub const MAX_LAG: u64 = 100;
 
 /// Pause before a probe is repeated. The first one can fail on a connection from before a restart.
@@ -209,7 +209,7 @@ pub(crate) async fn view(
     Ok(MemberView {
         contacts,
         full: full_members(network, replication.is_some()),
-        // Commands of earlier releases must count a diverged member as failed too.
+        // The survey has no field for a diverged member, which must count as failed too.
         is_damaged: machine.is_damaged() || machine.is_diverged(),
         cluster_version: machine.version().number,
         replication,

@@ -177,7 +177,7 @@ impl KeyRange {
     }
 
     /// Returns a query for the first key behind about 1 MiB of keys and values, as a
-    /// [`KvResponse::Value`]. It reads no values. Earlier releases reject it.
+    /// [`KvResponse::Value`]. It reads no values.
     #[doc(hidden)]
     pub fn page_end_query(&self) -> Bytes {
         [PAGE_END, &wire::encode(self)].concat().into()

@@ -39,7 +39,7 @@ pub trait DiskStateMachine: Send + Sync + 'static {
     /// The result must depend only on the command. By default, every command passes.
     ///
     /// The leader checks the commands of other members too. [`apply`](Self::apply) must still
-    /// reject invalid commands, because a leader of an older release does not.
+    /// reject invalid commands, because a leader with another program can accept them.
     ///
     /// This check does not protect a rolling upgrade: a member with the old program skips a command
     /// that a leader with the new program accepts. Send a new command only when every member can

@@ -87,7 +87,7 @@ impl HttpTokenRequest {
             token.add_release(name);
         }
 
-        // An earlier node takes a release for a prefix, and would permit writes there.
+        // A token for releases alone needs no writes, not even for leases.
         let names_only_releases = self.prefixes.is_empty() && !self.releases.is_empty();
         token.is_read_only |= names_only_releases;
         token.expires = now().saturating_add(self.ttl.as_secs());

@@ -27,8 +27,7 @@ impl Client {
     }
 
     /// Like [`create_token`](Self::create_token), for a certificate with these permissions. Only
-    /// the role `client` can be restricted. An issuing node before 0.1.2 refuses restrictions with
-    /// [`Code::Unimplemented`].
+    /// the role `client` can be restricted.
     #[compile_once]
     pub async fn create_token_with(
         &self,

@@ -61,9 +61,7 @@ impl Client {
         proposal.set_awaited(true);
         let numbered = proposal.numbered(command.clone());
         let mut answer = self.send_numbered(kind, end, seen, numbered.clone()).await;
-        let is_outdated =
-            |status: &Status| matches!(status.code, Code::Aborted | Code::Unimplemented);
-        if seen.is_some() && answer.as_ref().is_err_and(is_outdated) {
+        if seen.is_some() && answer.as_ref().is_err_and(|status| status.code == Code::Aborted) {
             // No node has proposed the command, so it may name a later position.
             *self.position.lock() = None;
             answer = Box::pin(async {

@@ -16,7 +16,6 @@ use super::member_connections::MemberConnections;
 use crate::certificates::issuing::ADMINISTRATION;
 use crate::certificates::revocation::REVOKE;
 use crate::service::QUORUM;
-use crate::service::commands::{AGREED_TYPES, PROPOSE_TYPED};
 
 /// Condition for sending a request to the next node when a node has not answered.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -76,15 +75,13 @@ impl Client {
     ) -> Result<Bytes, Status> {
         let mut connections = MemberConnections::new(self, end);
         connections.is_for_issuer = is_for_issuer(method);
-        let is_for_some_nodes =
-            connections.is_for_issuer || [PROPOSE_TYPED, AGREED_TYPES].contains(&method);
         let mut calls = FuturesUnordered::new();
         // The node that was asked last. `None` if the next node should be asked.
         let mut current: Option<Connection> = None;
         let mut last = None;
         // Error of a node that may have made the change. Later refusals do not replace it.
         let mut unknown = None;
-        // Error of a node of an earlier release. It may be the issuing one.
+        // Error of a node that lacks the method. It may be the issuing one.
         let mut outdated = None;
         loop {
             tokio::select! {
@@ -99,7 +96,7 @@ impl Client {
                     };
                     match rule {
                         _ if status.code == Code::Unavailable => last = Some(status),
-                        _ if status.code == Code::Unimplemented && is_for_some_nodes => outdated = Some(status),
+                        _ if status.code == Code::Unimplemented && connections.is_for_issuer => outdated = Some(status),
                         // The answer is too large, and would be so at any node.
                         _ if status.code == Code::Internal && status.advice == Advice::Never => return Err(status),
                         RetryRule::ReadOnly if status.code.is_outcome_unknown() => {
@@ -133,10 +130,7 @@ impl Client {
                 else => break,
             }
         }
-        // Any upgraded member takes a typed command, so its passing failure says more than an old
-        // member's refusal.
-        let known = if connections.is_for_issuer { outdated.or(last) } else { last.or(outdated) };
-        Err(unknown.or(known).unwrap_or_else(|| connections.into_error()))
+        Err(unknown.or(outdated).or(last).unwrap_or_else(|| connections.into_error()))
     }
 
     /// Calls one node. If TCP has replaced the connection meanwhile, repeats the call there as far

@@ -124,7 +124,7 @@ impl Client {
                     Err(status) => status,
                 };
             match status.code {
-                // The node is of an earlier release, or has no consensus.
+                // The node has no consensus.
                 Code::Unimplemented => return Ok(Formation::default()),
                 Code::Unavailable if !node.is_closed() && left > 2 * PAUSE => {
                     self.executor()
@@ -223,7 +223,7 @@ impl Client {
         let is_member = move |addr: SocketAddr| async move {
             let node = connect_to_member(&self.endpoint, addr).await.ok()?;
             let found = self.formation_of(&node, end).await.ok()?;
-            // Only the status shows whether a node of an earlier release is in a cluster.
+            // Only the status shows whether a node without a formation id is in a cluster.
             let status = self.rpc.call_on(&node, STATUS, Bytes::new(), patience).await.ok()?;
             let has_members = !Bincode::decode::<NodeStatus>(&status).ok()?.members.is_empty();
             Some(if own.is_some() { found.id == own } else { has_members && !found.is_alone })

@@ -1,7 +1,6 @@
 //! Removal of any number of keys.
 //!
-//! The client divides a large deletion. Each step is an ordinary transaction, so older members
-//! apply it too.
+//! The client divides a large deletion. Each step is an ordinary transaction.
 
 use octopii_macros::compile_once;
 use octopii_raft::{KeyRange, KvResponse, Operation};

@@ -1,9 +1,8 @@
 //! Judges the health of a cluster. The command, the metrics and the status page all show this
 //! verdict.
 //!
-//! A [`Survey`] has what the members see of each other. A scrape sends no requests, and members of
-//! earlier releases take no survey. The verdict then rests on the leader's report, which lacks the
-//! links between followers.
+//! A [`Survey`] has what the members see of each other. A scrape sends no requests, so its
+//! verdict rests on the leader's report, which lacks the links between followers.
 
 mod causes;
 mod consistency;
@@ -68,7 +67,7 @@ pub struct Verdict {
 
 impl Verdict {
     /// Judges the answers of some nodes, without a survey. `is_down` names the members that the
-    /// caller has asked in vain. A node of an earlier release has a status, but no report.
+    /// caller has asked in vain.
     pub fn new(
         members: &[Member],
         statuses: &[&NodeStatus],
@@ -108,7 +107,7 @@ impl Verdict {
         reports: &[Report],
     ) -> Self {
         let ids = members.iter().map(|member| member.id);
-        // A leader of an earlier release has its figures only in its status.
+        // A leader that has missed the survey still has its figures in its status.
         let lag = match latest_leader(statuses) {
             Some(leader) if survey.lag.is_empty() => lag_behind(leader),
             _ => survey.lag.clone(),
@@ -386,8 +385,7 @@ impl Peer {
 }
 
 impl Client {
-    /// Returns the report of one node. A node of an earlier release answers with
-    /// [`Code::Unimplemented`].
+    /// Returns the report of one node.
     #[doc(hidden)]
     #[compile_once]
     pub async fn report_of(&self, node: &Address) -> Result<Report, Status> {
@@ -403,8 +401,7 @@ impl Client {
         Ok(Report { faults: or_none_known(faults), member_faults, history, ..report? })
     }
 
-    /// Lets one node survey the members. A node of an earlier release answers with
-    /// [`Code::Unimplemented`].
+    /// Lets one node survey the members.
     #[doc(hidden)]
     #[compile_once]
     pub async fn survey_at(&self, node: &Address) -> Result<Survey, Status> {
@@ -421,7 +418,7 @@ impl Client {
     }
 }
 
-/// A node of an earlier release reports no faults, and the rest of its report still counts.
+/// If one call for faults fails, the rest of the report still counts.
 fn or_none_known<T: Default>(faults: Result<T, Status>) -> T {
     faults
         .inspect_err(|status| tracing::debug!("cannot get a node's list of faults: {status}"))

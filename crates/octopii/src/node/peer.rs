@@ -97,7 +97,7 @@ impl Peer {
     }
 
     /// Returns whether the peer has set [`NodeBuilder::any_order`](crate::NodeBuilder::any_order).
-    /// Older nodes and silent ones count as no.
+    /// A silent peer counts as no.
     #[doc(hidden)]
     #[compile_once]
     pub async fn takes_any_order(&self) -> bool {

@@ -66,13 +66,6 @@ impl Client {
         };
         let refusal = match propose(whole).await {
             Err(status) if status.code == Code::FailedPrecondition => status,
-            Err(status) if status.code == Code::Unimplemented => {
-                return Err(Status::new(
-                    status.code,
-                    "typed commands need a member with Octopii 0.1.3 or later: check the client's \
-                     node addresses, or upgrade the members",
-                ));
-            }
             answer => return answer,
         };
         // The command may have a new field at its default, which only this side can know.

@@ -46,10 +46,10 @@ pub struct Report {
     pub(crate) expiring: Vec<(u64, Option<(u64, String)>)>,
     /// Seconds left for the certificates that expire soon, of this node and of its limited peers.
     pub(crate) expiring_certificates: BTreeMap<NodeId, u64>,
-    /// Sent by the method [`FAULTS`], which nodes before 0.1.4 lack.
+    /// Sent by the method [`FAULTS`].
     #[serde(skip)]
     pub(crate) faults: Faults,
-    /// Sent by the method [`MEMBER_FAULTS`], which nodes before 0.1.5 lack.
+    /// Sent by the method [`MEMBER_FAULTS`].
     #[serde(skip)]
     pub(crate) member_faults: MemberFaults,
     /// Sent by the method [`HISTORY_FAULTS`], which nodes before 0.2.0 lack.

@@ -68,8 +68,7 @@ macro_rules! shared_setters {
             /// MB/s and more. Default: no compression.
             compress(level: impl Into<Option<i32>>) => set_compress(level.into());
             /// Compresses while the network or the rate limit is the bottleneck and the content
-            /// shrinks. Slower networks get higher levels. Replaces [`compress`](Self::compress). A
-            /// fetch from version 0.1.0 is not compressed then.
+            /// shrinks. Slower networks get higher levels. Replaces [`compress`](Self::compress).
             compress_auto() => set_compress(Some(TransferPlan::COMPRESS_AUTO));
             /// Maximum rate in bytes per second, as sent. 0 is no limit, and the default.
             rate_limit(bytes_per_second: u64) => set_rate_limit(bytes_per_second.try_into().ok());
@@ -84,8 +83,7 @@ macro_rules! shared_setters {
             ///
             /// In a push, owners, set-id bits, devices, symlinks that point outside the directory,
             /// and attributes other than `user.*` and ACLs need a
-            /// [privileged](super::TreeInbox::privileged) receiver. A receiver of version 0.1.0
-            /// refuses a directory, and gets a file without this metadata.
+            /// [privileged](super::TreeInbox::privileged) receiver.
             ///
             /// In a fetch, the peer must [allow it](super::SharedPath::archive). The peer can then
             /// create set-id programs and symlinks to any path in the destination.
@@ -95,8 +93,7 @@ macro_rules! shared_setters {
             perms() => set_source_modes(true);
             /// Transfers a file even if a program keeps rewriting it, and warns about it. The copy
             /// contains the bytes as they were read. See
-            /// [`TransferPlan::allow_changing`](super::TransferPlan::allow_changing). A fetch needs
-            /// a peer of version 0.1.3.
+            /// [`TransferPlan::allow_changing`](super::TransferPlan::allow_changing).
             allow_changing() => set_allow_changing(true);
             /// Removes everything from the receiver's directory that the source does not have. The
             /// receiver removes files last, and keeps its version of omitted and failed entries.
@@ -112,7 +109,7 @@ macro_rules! shared_setters {
             /// at each receiver in one transfer. Default: no limit. Only for directories.
             ///
             /// If there are more, the receiver stores the new files and removes nothing, and the
-            /// transfer fails. A receiver of version 0.1.0 refuses the transfer.
+            /// transfer fails.
             max_delete(entries: u64) => set_max_delete(Some(entries)).set_only_directory(true);
             /// Like [`exclude`](Self::exclude), but replaces all patterns. `exclude` can also
             /// contain a [list of paths](Exclude::select). A fetch takes about 60,000 of them, and

@@ -10,9 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use octopii_transfer::internal::MissingDisks;
-use octopii_transfer::{
-    FailureCode, Receipt, Source, SourceError, TransferError, TransferPlan, TreeReport,
-};
+use octopii_transfer::{Receipt, Source, SourceError, TransferError, TransferPlan, TreeReport};
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, Backoff, ConnectError};
 use octopii_vfs::ChangedDirs;
@@ -133,15 +131,8 @@ async fn run(
         let addresses = peers.iter().cloned().map(Ok).collect();
         let outcomes = send_target(&node, &dir, addresses, plan.clone()).await;
         let pushes = peers.iter().zip(&unsent).zip(outcomes).map(|((peer, unsent), first)| {
-            let push = PushSync {
-                node: &node,
-                plan: &plan,
-                peer,
-                dir: &dir,
-                unsent,
-                first: Some(first),
-                takes_parts: true,
-            };
+            let push =
+                PushSync { node: &node, plan: &plan, peer, dir: &dir, unsent, first: Some(first) };
             keep_in_sync(push, events.clone())
         });
         join_all(pushes).await;
@@ -175,8 +166,6 @@ struct PushSync<'a> {
     unsent: &'a UnsentChanges,
     /// Result of the first transfer, which all peers have received together.
     first: Option<Result<Receipt, TransferError>>,
-    /// Whether the peer supports transfers of changed directories only.
-    takes_parts: bool,
 }
 
 impl SyncDirection for PushSync<'_> {
@@ -211,13 +200,8 @@ impl SyncDirection for PushSync<'_> {
                     error,
                 }))
             }
-            // The peer lacks a directory, or runs an older version.
-            Some(Err(error)) => {
-                if let TransferError::PeerFailed { refusal, .. } = &error {
-                    self.takes_parts &= refusal.code != FailureCode::Protocol;
-                }
-                Err(SyncFailure::NeedsAll)
-            }
+            // The peer may lack a directory.
+            Some(Err(_)) => Err(SyncFailure::NeedsAll),
         }
     }
 
@@ -234,7 +218,7 @@ impl SyncDirection for PushSync<'_> {
             biased;
             // A restarted peer can have another directory.
             () = lost => ChangedDirs::all(),
-            () = self.unsent.settled() => if self.takes_parts { self.unsent.take() } else { ChangedDirs::all() },
+            () = self.unsent.settled() => self.unsent.take(),
         }
     }
 

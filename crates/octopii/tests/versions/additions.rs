@@ -112,25 +112,11 @@ pub(crate) async fn call_new_server(rpc: &RpcClient, to: SocketAddr) {
     let count = client.count().await;
     let greeting = client.greet("ann".into()).await;
     let sum = client.add(1, 2).await;
-    if matches!(env!("CARGO_PKG_VERSION"), "0.1.2" | "0.1.3") {
-        // These callers compare the arguments themselves, and refuse before they send anything.
-        for status in [count.unwrap_err(), greeting.unwrap_err(), sum.unwrap_err()] {
-            assert!(
-                status.message.contains("was not called, because its types differ"),
-                "{status}"
-            );
-        }
-    } else {
-        assert_eq!(count.unwrap(), 1);
-        assert_eq!(greeting.unwrap(), "ann");
-        assert_eq!(sum.unwrap(), 3);
-    }
+    assert_eq!(count.unwrap(), 1);
+    assert_eq!(greeting.unwrap(), "ann");
+    assert_eq!(sum.unwrap(), 3);
 
-    // 5c5066d does not know `extensible`, and refuses the variant.
-    match client.event().await {
-        Ok(event) => assert_eq!(event, OldEvent::Other),
-        Err(status) => assert_eq!(status.code, Code::DataLoss, "{status}"),
-    }
+    assert_eq!(client.event().await.unwrap(), OldEvent::Other);
 
     assert_eq!(client.stock(vec![0]).await.unwrap(), [OldKey { item: 1 }].into());
     assert_eq!(client.stock(vec![1, 2]).await.unwrap_err().code, Code::DataLoss);

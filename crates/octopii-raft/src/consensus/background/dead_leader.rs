@@ -118,7 +118,7 @@ impl DeadLeaderDetector {
             let others = membership
                 .voter_ids()
                 .filter(|id| ![self.local.node_id, vote.leader_id.node_id].contains(id));
-            // An earlier release lacks this method, so it counts as a voter without a doubt.
+            // A voter that does not answer counts as having no doubt.
             let asking = others.map(async |id| {
                 let member = membership.get_node(&id)?;
                 let reply: LeaderGoneReply = self

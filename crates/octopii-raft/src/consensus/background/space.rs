@@ -70,7 +70,7 @@ pub(crate) async fn watch(local: LocalNode, network: MemberNetwork) {
         if let Some((id, member)) = leader {
             let reporting =
                 network.call::<_, ()>(id, &member, message::ROOM, room, message::HELLO_TIMEOUT);
-            // The next report follows soon. A leader of an older release takes none.
+            // The next report follows soon.
             drop(reporting.await);
         }
         // No disk fills the larger room within the longer pause.

@@ -73,7 +73,7 @@ pub(super) async fn update(
 
 /// Compares this node with the voters until they agree, and then writes a missing record. Stops
 /// consensus if a majority of them runs another kind. A record does not prevent that, because a
-/// leader of an earlier release admits any kind.
+/// node can have joined before leaders compared the kinds.
 pub(super) async fn adopt(node: LeaderOperations) {
     let machine = &node.network.machine;
     let node = &node;

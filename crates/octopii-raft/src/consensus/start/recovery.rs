@@ -164,8 +164,7 @@ impl SnapshotRecovery {
         }
     }
 
-    /// Returns whether the `supplier` reports a dispute. Returns `false` if the call fails, as it
-    /// does with an earlier release.
+    /// Returns whether the `supplier` reports a dispute. Returns `false` if the call fails.
     async fn is_disputed(&self, supplier: &SnapshotSupplier) -> bool {
         let request = wire::encode(&MemberRequest { header: supplier.header, body: () });
         let asking = self.client.call_on(

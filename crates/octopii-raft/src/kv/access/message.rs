@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::kv::releases::Change;
 use crate::protocol::wire;
 
-/// Start of a prefix that names a release. The stored form of a token thus stays the same, and an
-/// earlier node sees a token that is limited to keys which nobody uses.
+/// Start of a prefix that names a release. The stored form of a token has no field for releases.
 const RELEASE: &[u8] = b"\0octopii.release=";
 
 /// A bearer token of the HTTP gateway, without its secret.

@@ -242,7 +242,7 @@ impl<S: FeedSource> FeedTask<S> {
     async fn after_failure(&mut self, status: &Status) {
         tracing::debug!("the stream of watch events has ended: {status}");
         self.failures += 1;
-        // A node of an earlier release lacks the method. If the rights do not cover one watch, the
+        // A node without consensus lacks the method. If the rights do not cover one watch, the
         // others must continue.
         if self.failures >= MAX_FAILURES
             || matches!(status.code, Code::Unimplemented | Code::PermissionDenied)

@@ -48,7 +48,7 @@ fn finish<T>(scenario: &mut Scenario, result: &RefCell<Option<T>>) -> T {
     result.take().unwrap()
 }
 
-/// Returns the put of a client that names no position, like those of 0.1.1.
+/// Returns the put of a client that names no position.
 fn put(client: u128, key: &str, value: &str) -> Bytes {
     Proposer::new(client)
         .open()

@@ -20,8 +20,7 @@ use crate::service::builtins::BuiltinRouter;
 use crate::service::require_operator;
 
 pub(crate) const CREATE_TOKEN: &str = "octopii.token.create";
-/// Like [`CREATE_TOKEN`], with the text of the rights. An earlier release lacks it, and so cannot
-/// ignore them.
+/// Like [`CREATE_TOKEN`], with the text of the rights.
 pub(crate) const CREATE_LIMITED_TOKEN: &str = "octopii.token.create_limited";
 pub(crate) const LIST_TOKENS: &str = "octopii.token.list";
 pub(crate) const TOKEN_RIGHTS: &str = "octopii.token.rights";

@@ -124,8 +124,7 @@ struct TokenRecord {
     /// Public key of the token. It reveals neither the token's secret nor a proof.
     verifier: String,
     role: String,
-    /// Earlier releases refuse a file with this field, so they cannot issue a certificate without
-    /// the limits.
+    /// The limits of the certificate. Missing if it has none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     rights: String,
     created: u64,
