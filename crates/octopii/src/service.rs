@@ -231,7 +231,7 @@ fn register_requests(router: &mut BuiltinRouter, consensus: &Consensus) {
     };
     register_raw(PROPOSE_NUMBERED, Right::Write, |caller, command| {
         Box::pin(async move {
-            let reply = caller.consensus.propose_numbered(caller.numbered(command).await?).await;
+            let reply = caller.consensus.propose_numbered(caller.numbered(command)?).await;
             caller.reply(reply.map_err(change_status)?)
         })
     });

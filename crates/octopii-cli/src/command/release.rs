@@ -18,7 +18,7 @@ use tokio::signal::unix::SignalKind;
 
 use crate::args::{ReleaseCommand, ReleaseFollow, ReleasePut, SwitchArgs, Targeted, WaitArgs};
 use crate::context::{self, CommandContext};
-use crate::exit::{Failure, FailureKind, one_line};
+use crate::exit::{Failure, FailureKind};
 use crate::identity;
 use crate::output::log::ADVICE;
 use crate::output::progress::ProgressBars;
@@ -280,17 +280,7 @@ async fn warn_of_followers(releases: &Releases, name: &str, args: &SwitchArgs) {
             return tracing::warn!(target: ADVICE, "cannot list the followers: {}", error.message);
         }
     };
-    let older: Vec<_> = release.followers().iter().filter(|it| !it.takes_turns()).collect();
-    if let Some(first) = older.first() {
-        tracing::warn!(
-            target: ADVICE,
-            "followers of 0.1.2 take no turns in a rollout: Octopii 0.1.2 does not support \
-             batches, so these followers all switch at once after the last batch. Upgrade them \
-             ({} in total, such as {})",
-            older.len(),
-            one_line(first.label())
-        );
-    } else if release.followers().is_empty() && release.rollout().is_some_and(|it| it.is_open()) {
+    if release.followers().is_empty() && release.rollout().is_some_and(|it| it.is_open()) {
         tracing::warn!(
             target: ADVICE,
             "no follower is running, so the rollout waits until you start one with `octopii \

@@ -88,7 +88,7 @@ async fn wait_for_writes(cluster: &LocalCluster) -> Result<(), Failure> {
         }
         sleep(Duration::from_millis(50)).await;
     }
-    // Tokens need a cluster version, which rises only when all nodes answer.
+    // The first leader of a new cluster can still change.
     loop {
         match provide_token(&cluster.dir.join(TOKEN_FILE), &cluster.client).await {
             Err(failure) if Instant::now() > end => return Err(failure),

@@ -97,8 +97,7 @@ pub(super) struct Follower {
     ready: bool,
     staged: Option<u64>,
     error: Option<String>,
-    /// Whether the follower takes part in the batches of a rollout. False if it runs Octopii 0.1.2:
-    /// such a follower switches after the last batch.
+    /// Whether the follower takes part in the batches of a rollout. Always true.
     takes_turns: bool,
     /// True if a rollout or rollback has reached this follower's batch, and the follower has not
     /// yet confirmed that it has switched versions.

@@ -167,7 +167,11 @@ async fn an_uncommitted_version_is_not_served() {
     let status = user.ask("GET /v1/releases/site", "").await.ok();
     let digest =
         data_encoding::HEXLOWER.decode(text(&status["versions"][0]["digest"]).as_bytes()).unwrap();
-    let begin = json!(["site", { "Begin": { "content": { "digest": digest, "files": 1, "bytes": 5 }, "created": 0 } }]);
+    let content = json!({ "digest": digest, "files": 1, "bytes": 5 });
+    let origin = json!({ "node": 0, "publisher": null, "note": null });
+    let publish =
+        json!({ "content": content, "created": 0, "origin": origin, "needs_ledger": true });
+    let begin = json!(["site", { "Publish": publish }]);
     let (client, addr, mut options) = (
         cluster.client(PeerRole::Operator),
         cluster.nodes[0].local_addr(),

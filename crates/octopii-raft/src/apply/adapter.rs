@@ -155,7 +155,7 @@ mod tests {
     use crate::protocol::proposal::{Command, CommandOutcome, EntryContent, ProposalId};
     use crate::protocol::session::MAX_CLIENTS;
     use crate::protocol::types::Entry;
-    use crate::protocol::version::{FOURTH, LATEST, THIRD, Upgrade};
+    use crate::protocol::version::{FOURTH, LATEST, Upgrade};
     use crate::snapshot::header::SnapshotHeader;
     use crate::snapshot::store::SnapshotStore;
     use crate::{KvCommand, KvResponse};
@@ -301,7 +301,7 @@ mod tests {
         };
         let full = MAX_CLIENTS as u128;
         let log = [
-            (upgrade(0, THIRD), false),
+            (upgrade(0, FOURTH - 1), false),
             (batch(0..full + 1, None), false),
             (batch(0..1, Some(0)), false),
             (upgrade(1, FOURTH), false),

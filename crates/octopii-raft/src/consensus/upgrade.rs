@@ -34,12 +34,6 @@ impl Consensus {
         upgraded.await.unwrap_or_else(|| Err(ConsensusError::stopped(SHUTTING_DOWN)))
     }
 
-    /// Like [`upgrade`](Self::upgrade), but the cluster version `number` is enough.
-    pub(crate) async fn upgrade_to(&self, number: u32) -> Result<(), ConsensusError> {
-        let upgraded = self.upgrade().await;
-        if self.machine().version().number >= number { Ok(()) } else { upgraded }
-    }
-
     /// Proposes a command that the [`TypedMachine`](crate::internal::TypedMachine) has encoded for
     /// the agreed types.
     #[doc(hidden)]

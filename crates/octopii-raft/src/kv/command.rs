@@ -88,7 +88,7 @@ pub enum LockCommand {
 }
 
 impl LockCommand {
-    /// Encodes this command. A cluster of version 2 rejects it.
+    /// Encodes this command.
     pub fn encode(&self) -> Bytes {
         [vec![LOCK], wire::encode(self)].concat().into()
     }

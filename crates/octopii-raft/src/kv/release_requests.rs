@@ -64,36 +64,18 @@ impl Consensus {
         self.machine().is_reserved(ACCESS)
     }
 
-    /// Returns whether the cluster has rollouts, origins and the figures of leftovers, as far as
-    /// this node knows.
-    pub fn has_rollouts(&self) -> bool {
-        self.machine().version().number >= version::FIFTH
-    }
-
-    /// Applies a change to the release `name`, and returns its revision. Beside members of 0.1.2,
-    /// the change takes the form that they know, if it has one.
+    /// Applies a change to the release `name`, and returns its revision.
     #[compile_once]
     pub async fn change_release(&self, name: &str, change: Change) -> Result<u64, ConsensusError> {
         self.require_releases()?;
-        self.require_version(version::FOURTH, "releases need Octopii 0.1.2").await?;
         // In an earlier cluster, the rollback before this change has had its effect.
         if matches!(change, Change::Interrupt) && self.machine().version().number < change.since() {
             return Ok(self.local_revision());
         }
-        let earlier = if self.has_rollouts() { None } else { change.for_fourth_version() };
-        let Some(earlier) = earlier else {
-            let need = match change.since() {
-                version::SIXTH => "this command needs Octopii 0.1.4",
-                _ => "batches, notes and --interrupt need 0.1.3",
-            };
-            self.require_version(change.since(), need).await?;
-            return self.propose_change(name, change).await;
-        };
-        let mut revision = 0;
-        for change in earlier {
-            revision = self.propose_change(name, change).await?;
+        match self.renew_follower(name, &change).await? {
+            Some(revision) => Ok(revision),
+            None => self.propose_access(&AccessCommand::Release(name.to_owned(), change)).await,
         }
-        Ok(revision)
     }
 
     /// Returns the revision of this node with its record for `name`, or with all records. They can
@@ -129,9 +111,6 @@ impl Consensus {
         for ledger in stored.ledgers.values_mut() {
             ledger.leftovers.retain(|node, _| members.contains_key(node));
         }
-        if !self.has_rollouts() {
-            stored.followers.iter_mut().for_each(|follower| follower.progress = None);
-        }
         Ok(stored)
     }
 
@@ -147,25 +126,6 @@ impl Consensus {
         self.machine().signals.subscribe()
     }
 
-    async fn require_version(&self, number: u32, need: &str) -> Result<(), ConsensusError> {
-        if self.machine().version().number >= number {
-            return Ok(());
-        }
-        Box::pin(self.upgrade_to(number)).await.map_err(|error| match error {
-            ConsensusError::Refused(why) => {
-                ConsensusError::Refused(format!("{need} on every member, but {why}"))
-            }
-            error => error,
-        })
-    }
-
-    async fn propose_change(&self, name: &str, change: Change) -> Result<u64, ConsensusError> {
-        match self.renew_follower(name, &change).await? {
-            Some(revision) => Ok(revision),
-            None => self.propose_access(&AccessCommand::Release(name.to_owned(), change)).await,
-        }
-    }
-
     /// Renews the lease of a follower without the log, if the change is a report that the store has
     /// already.
     async fn renew_follower(
@@ -174,12 +134,11 @@ impl Consensus {
         change: &Change,
     ) -> Result<Option<u64>, ConsensusError> {
         let (report, progress, detail) = match change {
-            Change::FollowerStatusV1(report) => (report, None, None),
             Change::FollowerStatusV2 { report, progress, replaces: None } => {
-                (report, Some(*progress), None)
+                (report, *progress, None)
             }
             Change::FollowerStatusV3 { report, progress, detail, replaces: None } => {
-                (report, Some(*progress), Some(*detail))
+                (report, *progress, Some(*detail))
             }
             _ => return Ok(None),
         };
@@ -189,8 +148,8 @@ impl Consensus {
         else {
             return Ok(None);
         };
-        let has_other_progress = self.has_rollouts() && stored.progress != progress;
-        if stored.report != *report || has_other_progress || stored.detail != detail {
+        if stored.report != *report || stored.progress != Some(progress) || stored.detail != detail
+        {
             return Ok(None);
         }
         Ok((self.renew_leases(vec![stored.lease]).await? == [true]).then_some(revision))

@@ -172,9 +172,9 @@ pub struct FollowerRecord {
     pub lease: u64,
     /// Its latest report.
     pub report: FollowerReport,
-    /// `None` for a follower of 0.1.2, which takes no turns.
+    /// `None` after a [`Change::FollowerStatusV1`]. Such a follower gets no turns.
     pub progress: Option<FollowerProgress>,
-    /// `None` for a follower before 0.1.4, and before cluster version 6.
+    /// `None` unless its latest report was a [`Change::FollowerStatusV3`].
     #[serde(skip)]
     pub detail: Option<FollowerDetail>,
 }
@@ -268,7 +268,7 @@ pub enum Change {
     Use { version: u64, ordered: u64, is_staged: bool, keep: Option<u16> },
     /// Removes a version, or all of them.
     Remove(Option<u64>),
-    /// Stores the state of a follower, and renews its lease.
+    /// Stores the state of a follower, and renews its lease. Callers send the later forms.
     #[serde(rename = "Report")]
     FollowerStatusV1(FollowerReport),
     /// Renews the lease of a `Begin` or a `Pin`.
@@ -280,8 +280,8 @@ pub enum Change {
     /// Lets this member leave during one lease, even if that loses versions that exist now. The
     /// name is empty.
     Waive(NodeId),
-    /// Like `Begin`, with the origin of the version. If the command `needs_ledger`, an older
-    /// cluster refuses it before the upload.
+    /// Like `Begin`, with the origin of the version. Without `needs_ledger`, a member of 0.1.6
+    /// drops the origin below cluster version 5.
     Publish { content: Content, created: u64, origin: VersionOrigin, needs_ledger: bool },
     /// Like `FollowerStatusV1`, for a follower that takes turns. Also removes the follower with
     /// this id and the same certificate.
@@ -326,32 +326,6 @@ impl Change {
             Self::Interrupt => version::SEVENTH,
             _ => version::FOURTH,
         }
-    }
-
-    /// Returns the changes that have the same effect in a cluster of version 4, as far as its users
-    /// can see. The revision of the last one is the result. Returns `None` if that would drop
-    /// something that the user has asked for.
-    pub fn for_fourth_version(&self) -> Option<Vec<Self>> {
-        Some(match self.clone() {
-            Self::Publish { needs_ledger: true, .. } => return None,
-            Self::Publish { content, created, .. } => vec![Self::Begin { content, created }],
-            Self::FollowerStatusV2 { report, replaces, .. } => {
-                let stopped =
-                    replaces.map(|id| FollowerReport { id, has_stopped: true, ..report.clone() });
-                [report].into_iter().chain(stopped).map(Self::FollowerStatusV1).collect()
-            }
-            Self::Order(
-                ReleaseOrder { action: OrderAction::RollOut(_), .. }
-                | ReleaseOrder { interrupts: true, .. },
-            ) => {
-                return None;
-            }
-            Self::Order(ReleaseOrder { version, ordered, action, keep, .. }) => {
-                vec![Self::Use { version, ordered, is_staged: action == OrderAction::Stage, keep }]
-            }
-            later if later.since() > version::FOURTH => return None,
-            released => vec![released],
-        })
     }
 }
 

@@ -13,7 +13,6 @@ use crate::consensus::Consensus;
 use crate::error::ConsensusError;
 use crate::kv::access::owners::{self, LeaseOwner};
 use crate::kv::leases::Lease;
-use crate::protocol::version;
 use crate::state_machine::Rejected;
 
 impl Consensus {
@@ -24,8 +23,8 @@ impl Consensus {
     /// the leader. Works on every node, and fails like [`query`](Self::query).
     ///
     /// Returns whether each lease is renewed. If it is not, propose
-    /// [`RenewLease`](crate::KvCommand::RenewLease). The lease may have ended, this node may lag,
-    /// or a member may run an older release.
+    /// [`RenewLease`](crate::KvCommand::RenewLease). The lease may have ended, or this node may
+    /// lag.
     pub async fn renew_leases(&self, leases: Vec<u64>) -> Result<Vec<bool>, ConsensusError> {
         self.renew_leases_of(None, leases).await
     }
@@ -45,8 +44,7 @@ impl Consensus {
             .into());
         }
         self.check_store().await?;
-        // An older leader can pass an expiry on to its successor.
-        if self.machine().version().number == version::FIRST || !self.machine().is_on_disk {
+        if !self.machine().is_on_disk {
             return Ok(vec![false; leases.len()]);
         }
         // A timer is named by its revision, which would mean another lease to the leader.

@@ -6,7 +6,6 @@ pub(super) mod guard;
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes};
-use octopii_macros::compile_once;
 use octopii_rpc::{Code, Context, Status};
 use octopii_transfer::Digest;
 use octopii_transport::{NodeId, Right, Rights};
@@ -65,35 +64,17 @@ impl StoreCaller {
 
     /// Checks a command, and returns what to propose for it. Pass the reply to
     /// [`reply`](Self::reply).
-    #[compile_once]
-    pub async fn command(&self, command: Bytes) -> Result<Bytes, Status> {
+    pub fn command(&self, command: Bytes) -> Result<Bytes, Status> {
         self.rights.check(Right::Write)?;
         if !self.has_prefixes()? && !self.owns_leases() {
             return Ok(command);
         }
         self.check_command(&command)?;
-        if self.consensus.machine().version().number < version::FOURTH {
-            Box::pin(self.consensus.upgrade_to(version::FOURTH)).await.map_err(|error| {
-                let code = if matches!(error, ConsensusError::Refused(_)) {
-                    Code::FailedPrecondition
-                } else {
-                    Code::Unavailable
-                };
-                Status::new(
-                    code,
-                    format!(
-                        "a certificate with restricted permissions can write only when every \
-                         member runs Octopii 0.1.2 or later: {error}"
-                    ),
-                )
-            })?;
-        }
         Ok([&[FOR_NODE][..], &self.owner().to_le_bytes(), &command].concat().into())
     }
 
     /// Like [`command`](Self::command), for a command that a client has numbered.
-    #[compile_once]
-    pub async fn numbered(&self, numbered: Bytes) -> Result<Bytes, Status> {
+    pub fn numbered(&self, numbered: Bytes) -> Result<Bytes, Status> {
         if !self.rights.is_limited() {
             return Ok(numbered);
         }
@@ -105,7 +86,7 @@ impl StoreCaller {
         session.put_u128_le(id.client);
         id.client = (&Digest::of(&session).0[..]).get_u128_le();
         let mut bound = bytes::BytesMut::new();
-        Command::new(id, self.command(payload).await?).encode_to(&mut bound);
+        Command::new(id, self.command(payload)?).encode_to(&mut bound);
         Ok(bound.freeze())
     }
 

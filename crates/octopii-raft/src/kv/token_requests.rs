@@ -16,7 +16,7 @@ use super::access::owners::LeaseOwner;
 use super::access::{idempotency, owners, tokens};
 use crate::consensus::Consensus;
 use crate::error::{ConsensusError, SnapshotError};
-use crate::protocol::{version, wire};
+use crate::protocol::wire;
 use crate::snapshot::{file, restore, stream};
 use crate::state_machine::Rejected;
 use crate::store::state::{KeyNamespace, StateView};
@@ -48,20 +48,12 @@ pub fn staged_http_tokens(
 impl Consensus {
     /// Stores a token in a [`KvStore`](crate::KvStore). `now` is the time in seconds since 1970.
     /// Safe to repeat.
-    ///
-    /// Fails with [`ConsensusError::Refused`] if a member runs 0.1.0.
     #[compile_once]
     pub async fn create_http_token(
         &self,
         token: HttpToken,
         now: u64,
     ) -> Result<(), ConsensusError> {
-        self.require_store()?;
-        let has_tokens = || self.machine().version().number >= version::THIRD;
-        if !has_tokens() {
-            // A member of 0.1.1 prevents only the later versions.
-            self.upgrade().await.or_else(|error| if has_tokens() { Ok(()) } else { Err(error) })?;
-        }
         self.propose_access(&AccessCommand::Create { token, now }).await
     }
 

@@ -16,7 +16,6 @@ use crate::apply::headroom::{DiskFull, SHORT, SpaceReservation, WEIGHT};
 use crate::network::liveness::MemberLiveness;
 use crate::network::member_client::MemberNetwork;
 use crate::protocol::types::{Entry, is_majority};
-use crate::protocol::version;
 
 impl MemberNetwork {
     /// Admits commands of `bytes` on the leader.
@@ -75,15 +74,13 @@ impl MemberNetwork {
         full.contains(&member) && !self.is_needed(member, &full) && self.machine.grows_by(entries)
     }
 
-    /// Returns the running voters except `others`, if they form a majority. Before version 4, none
-    /// may be left out, because a member of an earlier release stops when its disk is full.
+    /// Returns the running voters except `others`, if they form a majority.
     fn majority_without(&self, others: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
         let membership = self.metrics.get()?.borrow_watched().membership_config.clone();
         let running =
             membership.voter_ids().filter(|id| self.voter_liveness(*id) == MemberLiveness::Running);
         let rest = running.filter(|id| !others.contains(id)).collect();
-        (self.machine.version().number >= version::FOURTH && is_majority(&membership, &rest))
-            .then_some(rest)
+        is_majority(&membership, &rest).then_some(rest)
     }
 
     fn voter_liveness(&self, voter: NodeId) -> MemberLiveness {

@@ -5,14 +5,11 @@
 //! the same way.
 
 use octopii_transport::NodeId;
+use octopii_transport::internal::RUNS_OLDER_VERSION;
 use serde::{Deserialize, Serialize};
 
-/// Version of a cluster that has never raised it. A member without the version query supports only
-/// this one.
+/// Version of a cluster that has never raised it.
 pub(crate) const FIRST: u32 = 2;
-
-/// Version of Octopii 0.1.1.
-pub(crate) const THIRD: u32 = 3;
 
 /// Version of Octopii 0.1.2.
 pub(crate) const FOURTH: u32 = 4;
@@ -25,6 +22,9 @@ pub(crate) const SIXTH: u32 = 6;
 
 /// Version of Octopii 0.2.0.
 pub(crate) const SEVENTH: u32 = 7;
+
+/// Lowest version at which a leader appends commands. Below it, the leader upgrades first.
+pub(crate) const MINIMUM: u32 = SIXTH;
 
 /// Newest version that this program supports.
 pub(crate) const LATEST: u32 = SEVENTH;
@@ -49,6 +49,17 @@ pub(crate) struct ClusterVersion {
 impl Default for ClusterVersion {
     fn default() -> Self {
         Self { number: FIRST, types: Vec::new(), since: 0, follows_other_types: false }
+    }
+}
+
+impl ClusterVersion {
+    /// Returns the upgrade that raises this version to at least [`MINIMUM`], and keeps its types.
+    pub(crate) fn upgrade_to_minimum(&self) -> Upgrade {
+        Upgrade {
+            replaces: self.since,
+            number: self.number.max(MINIMUM),
+            types: self.types.clone(),
+        }
     }
 }
 
@@ -92,5 +103,25 @@ pub(crate) fn check_number(number: u32) -> Result<(), UnsupportedVersion> {
 
 /// Returns the reason why the member `node` keeps the cluster from a version of this program.
 pub(crate) fn runs_older_release(node: NodeId) -> String {
-    format!("node {node} runs an older version of Octopii")
+    format!("node {node} {RUNS_OLDER_VERSION}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A silent member may lack any other types.
+    #[test]
+    fn upgrade_to_the_minimum_keeps_the_types_and_lowers_no_version() {
+        for (before, after) in [(FOURTH, MINIMUM), (LATEST, LATEST)] {
+            let types = vec![1, 2];
+            let version = ClusterVersion {
+                number: before,
+                types: types.clone(),
+                since: 9,
+                follows_other_types: false,
+            };
+            assert_eq!(version.upgrade_to_minimum(), Upgrade { replaces: 9, number: after, types });
+        }
+    }
 }

@@ -135,6 +135,8 @@ async fn member_that_has_lost_acknowledged_entries_is_reported_and_catches_up() 
 async fn member_that_stores_nothing_has_not_caught_up() {
     let (mut cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
     let leading = &nodes[leader(&nodes).await];
+    // A later upgrade would be a further entry that the learner lacks.
+    leading.consensus.upgrade().await.unwrap();
     let learner = cluster.start(4).await;
     leading.consensus.add_learner(4, learner.addr()).await.unwrap();
     learner.consensus.current_revision().await.unwrap();

@@ -78,6 +78,8 @@ async fn every_member_says_that_a_refusal_can_end_by_itself() {
 #[simulated]
 async fn dead_learner_gets_no_vote() {
     let (mut cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
+    // A later upgrade would be an entry that the learner lacks.
+    nodes[0].consensus.upgrade().await.unwrap();
     let learner = cluster.start(4).await;
     nodes[0].consensus.add_learner(4, learner.addr()).await.unwrap();
     assert_eq!(learner.get("k").await, None);

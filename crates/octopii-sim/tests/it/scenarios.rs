@@ -25,6 +25,7 @@ pub(crate) fn run(name: &str, seed: u64) -> Trace {
         "diverged" => diverged::run(seed),
         "signals" => transfers::run_with_signal(seed),
         "echo" => echo::run(seed),
+        "first_upgrade" => cluster::run_first_upgrade(seed),
         "leases" => leases::run(seed),
         "mixed_load" => mixed_load::run(seed),
         "old_copies" => old_copies::run_with_copies(seed),

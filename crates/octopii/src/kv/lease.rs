@@ -36,8 +36,7 @@ impl Kv {
     /// this call. Fails with [`Code::FailedPrecondition`] if the lease has expired or was revoked.
     /// If the future is dropped, the lease may be renewed.
     ///
-    /// Concurrent renewals of a client or node share one request. When every member runs 0.1.1,
-    /// they write nothing to disk.
+    /// Concurrent renewals of a client or node share one request. They write nothing to disk.
     #[compile_once]
     pub async fn renew_lease(&self, id: u64) -> Result<(), Status> {
         let kv = self.clone();

@@ -125,7 +125,7 @@ impl Kv {
         // Even if this call has not waited, an earlier one whose node has died can have left the
         // lease in the queue.
         if matches!(state, LockState::Waiting { .. } | LockState::Taken) {
-            state = self.ask_queue(&leave).await?.map_or(LockState::Taken, |reply| reply.state);
+            state = self.ask_queue(&leave).await?.state;
         }
         unlock_guard.into_iter().for_each(UnlockGuard::cancel);
         match state {
@@ -233,7 +233,7 @@ impl Kv {
             let reply = self
                 .ask_queue(&LockCommand::Prolong { name: name.to_owned(), lease: id, ttl })
                 .await?;
-            if reply.is_none_or(|reply| reply.state != LockState::Held { token }) {
+            if reply.state != (LockState::Held { token }) {
                 return Err(self.lease_lost());
             }
             lease = Lease::keep(self, id, ttl, asked);

@@ -1,8 +1,4 @@
 //! The requests with which a lease takes a lock or waits for it.
-//!
-//! A cluster with members of an earlier release rejects the commands of the queue. A waiter then
-//! watches the key of the lock, and competes for it with a transaction, like the clients of that
-//! release.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -56,27 +52,16 @@ impl Kv {
         ttl: Duration,
         waits: bool,
     ) -> Result<Option<LockCandidate>, Status> {
-        let revocation = |lease| UnlockGuard::revoking(self, lease);
         let asked = LeaseTime::starting(Instant::now());
-        let command =
-            LockCommand::Acquire { name: name.clone(), lease: LockLease::New(ttl), waits };
-        match self.ask_queue(&command).await? {
-            Some(LockReply { state: LockState::Taken, .. }) => Ok(None),
-            Some(reply) => {
-                let lease = Lease::keep(self, reply.lease, ttl.min(LockLease::FIRST_TTL), asked);
-                Ok(Some(LockCandidate { revocation: revocation(reply.lease), lease, reply }))
-            }
-            None => {
-                let lease = self.lease(ttl).await?;
-                let revocation = revocation(lease.id());
-                let reply = self.compete(&name, lease.id(), waits).await?;
-                Ok((reply.state != LockState::Taken).then_some(LockCandidate {
-                    lease,
-                    reply,
-                    revocation,
-                }))
-            }
+        let command = LockCommand::Acquire { name, lease: LockLease::New(ttl), waits };
+        let reply = self.ask_queue(&command).await?;
+        if reply.state == LockState::Taken {
+            return Ok(None);
         }
+
+        let lease = Lease::keep(self, reply.lease, ttl.min(LockLease::FIRST_TTL), asked);
+        let revocation = UnlockGuard::revoking(self, reply.lease);
+        Ok(Some(LockCandidate { lease, reply, revocation }))
     }
 
     /// Asks for the lock with an existing lease.
@@ -92,38 +77,13 @@ impl Kv {
             lease: LockLease::Existing(lease),
             waits,
         };
-        match self.ask_queue(&command).await? {
-            Some(reply) => Ok(reply),
-            None => self.compete(name, lease, waits).await,
-        }
+        self.ask_queue(&command).await
     }
 
-    /// Returns `None` if the cluster rejects the command. If an older member is not the cause, the
-    /// requests of [`compete`](Self::compete) report it.
     #[compile_once]
-    pub(super) async fn ask_queue(
-        &self,
-        command: &LockCommand,
-    ) -> Result<Option<LockReply>, Status> {
-        match self.propose_encoded(command.encode()).await {
-            Ok(reply) => LockReply::decode(&reply).map(Some).map_err(|_| other_machine()),
-            Err(status) if status.code == Code::FailedPrecondition => Ok(None),
-            Err(status) => Err(status),
-        }
-    }
-
-    async fn compete(&self, name: &str, lease: u64, waits: bool) -> Result<LockReply, Status> {
-        let key = key_of(name);
-        let claim =
-            self.transaction().when_absent(&key).put_leased(&key, "", lease).otherwise().get(&key);
-        let mut claim = claim.commit().await?;
-        let state = match claim.entries.pop().flatten() {
-            _ if claim.succeeded => LockState::Held { token: claim.revision },
-            Some(lock) if lock.lease == Some(lease) => LockState::Held { token: lock.modified },
-            _ if waits => LockState::Waiting { key: key.into() },
-            _ => LockState::Taken,
-        };
-        Ok(LockReply::new(claim.revision, lease, state))
+    pub(super) async fn ask_queue(&self, command: &LockCommand) -> Result<LockReply, Status> {
+        let reply = self.propose_encoded(command.encode()).await?;
+        LockReply::decode(&reply).map_err(|_| other_machine())
     }
 
     /// Waits as long as the lease of `reply` is in the queue, but only until `end`. Returns its

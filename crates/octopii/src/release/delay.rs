@@ -17,7 +17,7 @@ pub enum Delay {
     Download,
     /// The follower is running its check.
     Check,
-    /// The follower is downloading or checking the version. It has only just begun, or runs 0.1.3.
+    /// The follower is downloading or checking the version. It has only just begun.
     Preparation,
     /// The follower is running its hook after a switch, perhaps still for another version.
     Command,
@@ -31,7 +31,7 @@ impl Delay {
         let report = &follower.report;
         let phase = follower.phase_in(rollout);
         let is_awaited = if rollout.turns.is_empty() {
-            follower.progress.is_some() && matches!(phase, None | Some(FollowerPhase::Busy))
+            matches!(phase, None | Some(FollowerPhase::Busy))
         } else {
             rollout.turns.contains(&report.key()) && phase != Some(FollowerPhase::Failed)
         };

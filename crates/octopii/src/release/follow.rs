@@ -270,7 +270,8 @@ impl Follow {
             .await?;
         let report = FollowerReport { id, label, current, ..FollowerReport::default() };
         let progress = FollowerProgress { good: site.last_good(), ..FollowerProgress::default() };
-        let statuses = watch::Sender::new(FollowerStatus { report, progress, detail: None });
+        let statuses =
+            watch::Sender::new(FollowerStatus { report, progress, ..FollowerStatus::default() });
         *last = Some(statuses.subscribe());
         let orders = watch::Sender::default();
         let reporting = follower_client.report(statuses.subscribe(), replaces);

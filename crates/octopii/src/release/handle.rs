@@ -57,8 +57,6 @@ pub(super) struct ReleaseSnapshot {
     pub(super) record: ReleaseRecord,
     pub(super) ledger: ReleaseLedger,
     pub(super) voters: BTreeSet<NodeId>,
-    /// Whether the cluster has version 6, with rollbacks in batches and reports of turns.
-    pub(super) tracks_rollouts: bool,
 }
 
 impl ReleaseSnapshot {
@@ -229,8 +227,7 @@ impl Releases {
         let missing = || ReleaseRecord { name: name.to_owned(), ..ReleaseRecord::default() };
         let record = view.stored.records.pop().unwrap_or_else(missing);
         let ledger = view.stored.ledgers.remove(name).unwrap_or_default();
-        let tracks_rollouts = view.stored.tracks_rollouts;
-        Ok((ReleaseSnapshot { record, ledger, voters: view.voters(), tracks_rollouts }, view))
+        Ok((ReleaseSnapshot { record, ledger, voters: view.voters() }, view))
     }
 
     pub(super) async fn snapshot(&self, name: &str) -> Result<ReleaseSnapshot, Status> {

@@ -134,7 +134,7 @@ impl Put {
     }
 
     /// Sets a text for the status of a new version, such as its commit. It is truncated after 400
-    /// bytes. Every member needs 0.1.3.
+    /// bytes.
     pub fn note(mut self, note: impl AsRef<str>) -> Self {
         self.origin.note = Some(shortened(note.as_ref()));
         self
@@ -208,9 +208,12 @@ impl Put {
         }
         let upload = VersionUpload { selection, content, plan };
         check_room(&releases, &name, &upload, source_scan).await?;
-        let needs_ledger = intent.needs_ledger() || origin.note.is_some();
-        let publish =
-            || Change::Publish { content, created: now(), origin: origin.clone(), needs_ledger };
+        let publish = || Change::Publish {
+            content,
+            created: now(),
+            origin: origin.clone(),
+            needs_ledger: true,
+        };
         let begin = || releases.client.change_release(&name, publish());
         let version = match begin().await {
             // A version that the first attempt may have begun ends with its lease. The read finds a

@@ -73,10 +73,7 @@ impl Client {
     #[compile_once]
     pub(crate) async fn change_release(&self, name: &str, change: Change) -> Result<u64, Status> {
         // A late copy of any other change is rejected, or is harmless.
-        let is_final = matches!(
-            change,
-            Change::Begin { .. } | Change::Publish { .. } | Change::Remove(_) | Change::Pin
-        );
+        let is_final = matches!(change, Change::Publish { .. } | Change::Remove(_) | Change::Pin);
         let rule = if is_final { RetryRule::OnlyIfNotExecuted } else { RetryRule::Numbered };
         let changed = self.ask_typed(UPDATE, &(name, &change), rule).await;
         changed.map_err(|status| self.explain_missing_method(status))

@@ -82,8 +82,8 @@ readable! {
         created(): u64,
         /// Returns the [name](super::Put::publisher) that its publisher has given itself.
         publisher(as_deref -> Option<&str>): Option<String>,
-        /// Returns the node id in the certificate of its publisher. A cluster with members of 0.1.2
-        /// records none.
+        /// Returns the node id in the certificate of its publisher. Versions that were published
+        /// below cluster version 5 have none.
         publisher_node(): Option<NodeId>,
         /// Returns its [note](super::Put::note).
         note(as_deref -> Option<&str>): Option<String>,
@@ -109,8 +109,7 @@ readable! {
         staged(): Option<u64>,
         /// Returns the reason why it has not reached a version.
         error(as_deref -> Option<&str>): Option<String>,
-        /// Returns whether it takes part in the batches of a rollout. A follower of 0.1.2 switches
-        /// after the last one.
+        /// Returns whether it takes part in the batches of a rollout. Always true.
         takes_turns(): bool,
         /// Returns whether the follower is in the latest batch of an open rollout or of a rollback,
         /// and has not confirmed.
@@ -235,7 +234,7 @@ impl Follower {
             ready: report.is_announced,
             staged: report.staged,
             error: report.error.clone(),
-            takes_turns: progress.is_some(),
+            takes_turns: true,
             has_turn: rollout.is_some_and(|rollout| rollout.turns.contains(&report.key())),
             delay: running.and_then(|rollout| Delay::of(follower, rollout)),
             leftovers: progress.map_or(0, |progress| progress.leftovers),

@@ -46,8 +46,6 @@ impl SwitchOptions {
     /// after the last batch.
     ///
     /// A failed check or hook halts the rollout, and so does a follower that stops during its turn.
-    /// Followers of 0.1.2 do not take part in the batches, and switch last. Every member needs
-    /// 0.1.3.
     pub fn batch(self, batch: Batch) -> Self {
         Self { batch: Some(batch), ..self }
     }
@@ -90,11 +88,6 @@ impl SwitchIntent {
             ));
         }
         self.options.batch.map_or(Ok(()), Batch::check).map_err(invalid)
-    }
-
-    /// Returns whether only a cluster of 0.1.3 can do this.
-    pub(super) fn needs_ledger(&self) -> bool {
-        self.options.terms().is_some() || self.options.interrupts
     }
 
     /// Fails unless the expected version is the current one. A running rollout of another `version`
@@ -210,11 +203,7 @@ impl Releases {
     ) -> Result<RolledBack, Status> {
         SwitchIntent { options, ..SwitchIntent::default() }.check()?;
         let mut snapshot = self.snapshot(name).await?;
-        // Before cluster version 6, only a rollout of the head goes back in batches.
-        let rolls_out_head = options.batch.is_some()
-            && !snapshot.tracks_rollouts
-            && snapshot.ledger.open_rollout().is_some();
-        if can_cancel(&snapshot) && !rolls_out_head {
+        if can_cancel(&snapshot) {
             match self.cancel(snapshot, options.batch).await? {
                 CancelOutcome::At(rolled_back) => {
                     if options.interrupts {
@@ -236,14 +225,9 @@ impl Releases {
             )
         };
         let ReleaseRecord { head, previous, .. } = snapshot.record;
-        let version = if rolls_out_head { head } else { previous }.ok_or_else(none)?;
-        let if_current = head.filter(|_| !rolls_out_head);
-        self.order(
-            snapshot,
-            version,
-            SwitchIntent { if_current, options, ..SwitchIntent::default() },
-        )
-        .await?;
+        let version = previous.ok_or_else(none)?;
+        let intent = SwitchIntent { if_current: head, options, ..SwitchIntent::default() };
+        self.order(snapshot, version, intent).await?;
         Ok(RolledBack { version, was_automatic: false })
     }
 
@@ -323,7 +307,7 @@ impl Releases {
                 keep: intent.keep,
                 interrupts,
             };
-            let needs_test = intent.options.needs_test && snapshot.tracks_rollouts;
+            let needs_test = intent.options.needs_test;
             let change = if needs_test { Change::TestedOrder(order) } else { Change::Order(order) };
             let error = match self.client.change_release(name, change).await {
                 Ok(_) => return Ok(version),

@@ -62,7 +62,7 @@ async fn propose(caller: StoreCaller, is_typed: bool, mut body: Bytes) -> Result
              duplicate: send the command again",
         ));
     }
-    let numbered = caller.numbered(body).await?;
+    let numbered = caller.numbered(body)?;
     let outcome = match is_typed {
         true => Box::pin(consensus.propose_typed_after(position, numbered)).await,
         false => consensus.propose_after(seen, numbered).await,

@@ -7,7 +7,7 @@ use octopii::raft::Migration;
 use octopii::rpc::{Bincode, Codec};
 use octopii::testing::{self, Configs};
 use octopii::{Config, ConsensusError, OctopiiNode, Replica, Replicated};
-use octopii_testkit::{eventually, simulated};
+use octopii_testkit::{eventually, loopback, simulated};
 use serde::{Deserialize, Serialize};
 
 use crate::fixture::{self, lead, upgrade};
@@ -375,7 +375,46 @@ async fn new_leader_asks_every_member_about_a_hidden_command() {
     assert_rejected(withdrawing.await, &["on node 3", "Withdraw"]);
 }
 
-/// Stands for a member of 0.1.0: it has no types, and applies any bytes.
+/// The upgrade to cluster version 6 does not wait for the silent member, but the types must.
+#[simulated]
+async fn upgrade_beside_a_silent_member_agrees_on_no_types() {
+    let (mut configs, _dirs) = configs(3, 100_000);
+    // The first member restarts from its log, and the second one from a snapshot.
+    configs[1].raft.snapshot_every = 1;
+    let founder = start::<Old>(&configs[0]).await;
+    let observed = OctopiiNode::clone(&founder);
+    let silent = configs[2].bind;
+    loopback::drop_where(move |from, to, _| {
+        let is_formed = !observed.consensus_status().unwrap().members.is_empty();
+        is_formed && (from == silent || to == silent)
+    });
+    let mut nodes = [founder, start::<Old>(&configs[1]).await, start::<Old>(&configs[2]).await];
+    let version = |node: &Replica<Old>| node.consensus_status().unwrap().cluster_version;
+    assert_eq!(nodes[1].propose(OldCommand::Deposit { amount: 100 }).await, Ok(100));
+    assert_eq!(version(&nodes[0]), 6);
+    let applied = nodes[0].consensus_status().unwrap().last_log;
+    eventually("a snapshot", async || nodes[1].consensus_status().unwrap().snapshot >= applied)
+        .await;
+
+    nodes[0].shutdown().await;
+    let refused = refusal::<New>(&configs[0]).await;
+    assert!(refused.contains("have not agreed on their types"), "{refused}");
+    nodes[0] = start::<Old>(&configs[0]).await;
+    nodes[1].shutdown().await;
+    nodes[1] = start::<Old>(&configs[1]).await;
+    assert_eq!(nodes[0].propose(OldCommand::Deposit { amount: 10 }).await, Ok(110));
+    assert_eq!(version(&nodes[0]), 6);
+
+    loopback::repair();
+    upgrade(&nodes[2]).await;
+    assert_eq!(nodes[2].propose(OldCommand::Deposit { amount: 1 }).await, Ok(111));
+    for node in &nodes {
+        assert_eq!(node.read(|state| state.balance).await, Ok(111));
+        assert_eq!(version(node), 7);
+    }
+}
+
+/// Writes a log like that of 0.1.0: it has no types, and applies any bytes.
 struct Untyped;
 
 impl octopii::raft::StateMachine for Untyped {

@@ -7,7 +7,7 @@ use futures_util::TryStreamExt;
 use futures_util::future::{join_all, try_join_all};
 use octopii::{Code, Kv, OctopiiNode, testing};
 use octopii_raft::{
-    DiskStateMachine, KvCommand, KvQuery, KvStore, MachineError, Rejected, StateView, StateWriter,
+    DiskStateMachine, KvCommand, KvStore, MachineError, Rejected, StateView, StateWriter,
 };
 use octopii_testkit::{eventually, simulated};
 
@@ -124,7 +124,7 @@ async fn waiter_leaves_the_queue_when_it_gives_up_or_dies() {
     .await;
 }
 
-/// Clients of 0.1.0 take a lock with a transaction.
+/// In a cluster of version 2, clients of 0.1.6 take a lock with a transaction.
 #[simulated]
 async fn queue_and_transactions_exclude_each_other() {
     with_cluster(1, async |nodes, client| {
@@ -163,47 +163,36 @@ async fn queue_and_transactions_exclude_each_other() {
     .await;
 }
 
-/// Rejects the commands and queries that 0.1.0 lacks.
-struct EarlierStore;
+/// Rejects the commands of locks, like a cluster of version 2 under a leader of 0.1.6.
+struct StoreWithoutQueues;
 
-impl DiskStateMachine for EarlierStore {
+impl DiskStateMachine for StoreWithoutQueues {
     fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
-        KvCommand::decode(command).map_err(Rejected::new)?;
+        KvCommand::decode(command).map_err(|_| Rejected::new("no queues"))?;
         KvStore.apply(state, command)
     }
 
     fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
-        KvQuery::decode(query).map_err(Rejected::new)?;
         KvStore.query(state, query)
     }
 }
 
 #[simulated]
-async fn locks_work_without_the_queue() {
+async fn rejected_lock_fails_with_the_reason() {
     let configs = testing::configs(1);
-    let mut config = configs[0].clone();
-    config.raft.request_timeout = Duration::from_secs(60);
-    let node = fixture::builder(config)
-        .disk_state_machine(EarlierStore)
-        .start(&fixture::runtime())
-        .await
-        .unwrap();
-    let kv = &node.kv();
-    let count = async |_| {
-        let lock = kv.lock_with_ttl("job", LONG).await.unwrap();
-        let before = kv.get("count").await.unwrap().unwrap_or_default();
-        assert!(kv.try_lock("job", LONG, Duration::ZERO).await.unwrap().is_none());
-        kv.put("count", [before, vec![1]].concat()).await.unwrap();
-        lock.release().await.unwrap();
-    };
-    join_all((0..4).map(count)).await;
-    assert_eq!(kv.get("count").await.unwrap().unwrap().len(), 4);
-    let (holder, rival) =
-        (kv.grant_lease(LONG).await.unwrap(), kv.grant_lease(LONG).await.unwrap());
-    let token = kv.lock_by_lease("job", holder, LONG).await.unwrap();
-    assert_eq!(kv.lock_by_lease("job", holder, LONG).await.unwrap(), token);
-    assert_eq!(kv.lock_by_lease("job", rival, Duration::from_millis(50)).await.unwrap(), None);
-    assert!(kv.unlock("job", holder, token.unwrap()).await.unwrap());
+    let builder = fixture::builder(configs[0].clone()).disk_state_machine(StoreWithoutQueues);
+    let node = builder.start(&fixture::runtime()).await.unwrap();
+    let kv = node.kv();
+    let lease = kv.grant_lease(LONG).await.unwrap();
+    for error in [
+        kv.lock("job").await.unwrap_err(),
+        kv.try_lock("job", LONG, LONG).await.unwrap_err(),
+        kv.lock_by_lease("job", lease, LONG).await.unwrap_err(),
+    ] {
+        assert_eq!(error.code, Code::FailedPrecondition);
+        assert!(error.message.contains("no queues"), "{error}");
+    }
+    assert_eq!(kv.get("locks/job").await.unwrap(), None);
     node.shutdown().await;
 }
 

@@ -174,7 +174,6 @@ fn follower_state(release: &Release, follower: &Follower) -> String {
             "waits for its turn to roll back".to_owned()
         }
         _ if rolled_out(release).is_some() && !is_done => match follower.current() == wanted {
-            _ if !follower.takes_turns() => "switches last, because it runs Octopii 0.1.2",
             true if follower.has_turn() => "runs its command",
             true => "has not completed its command",
             false if follower.has_turn() => "has its turn",

@@ -209,19 +209,15 @@ fn release_changes(content: &Value) -> Vec<(Request, &'static str)> {
         json!({ "version": 1, "ordered": 0, "action": "Switch", "keep": null, "interrupts": true });
     let change = |change: Value| json!(["site", change]);
     vec![
-        (Json(change(json!({ "Report": report }))), FOLLOWERS_OF_SITE),
+        (Json(change(json!({ "Report": report }))), NOBODY),
         (Json(change(json!({ "Follow": follow }))), FOLLOWERS_OF_SITE),
-        (Failing(change(json!({ "Use": order })), "no longer exists"), PUBLISHERS_OF_SITE),
+        (Json(change(json!({ "Use": order }))), NOBODY),
         (Failing(change(json!({ "Order": switch })), "no longer exists"), PUBLISHERS_OF_SITE),
         (
             Failing(change(json!({ "Cancel": { "ordered": 0 } })), "has no rollout"),
             PUBLISHERS_OF_SITE,
         ),
-        (
-            Json(change(json!({ "Begin": { "content": content, "created": 0 } }))),
-            PUBLISHERS_OF_SITE,
-        ),
-        (Json(change(json!({ "Remove": null }))), PUBLISHERS_OF_SITE),
+        (Json(change(json!({ "Begin": { "content": content, "created": 0 } }))), NOBODY),
         (Json(change(json!({ "Publish": publish }))), PUBLISHERS_OF_SITE),
         (Json(change(json!({ "Remove": null }))), PUBLISHERS_OF_SITE),
         (Failing(change(json!({ "Renew": 1 })), "has ended"), PUBLISHERS_OF_SITE),

@@ -17,7 +17,7 @@ use crate::config::COMMAND_LIMIT;
 use crate::consensus::request::leader_operations::{AttemptResult, LeaderOperations};
 use crate::network::message;
 use crate::protocol::proposal::{Command, CommandOutcome, EntryContent};
-use crate::protocol::version::{self, ClusterVersion};
+use crate::protocol::version::ClusterVersion;
 use crate::state_machine::typed::TypedMachine;
 use crate::store::disk_machine::DiskStateMachine;
 
@@ -44,11 +44,7 @@ impl LeaderOperations {
         mut commands: Arc<[Command]>,
         deadline: Instant,
     ) -> AttemptResult<Vec<CommandOutcome>> {
-        let machine = &self.network.machine;
-        // Older members cannot record a refusal.
-        if let Some(disk_machine) = &machine.disk_machine
-            && machine.version().number > version::FIRST
-        {
+        if let Some(disk_machine) = &self.network.machine.disk_machine {
             for command in Arc::make_mut(&mut commands).iter_mut().filter(|it| !it.is_no_op()) {
                 match catch_panic(|| disk_machine.validate(&command.payload)) {
                     Ok(Ok(())) => {}
@@ -62,6 +58,18 @@ impl LeaderOperations {
 
     /// Commits and applies commands as one entry. The caller must limit the wait for a quorum.
     pub(crate) async fn propose(
+        &self,
+        commands: Arc<[Command]>,
+        deadline: Instant,
+    ) -> AttemptResult<Vec<CommandOutcome>> {
+        match self.reach_minimum_version().await {
+            AttemptResult::Done(()) => self.propose_at_any_version(commands, deadline).await,
+            failure => failure.map(|()| Vec::new()),
+        }
+    }
+
+    /// Like [`propose`](Self::propose), for commands that every cluster version applies alike.
+    pub(super) async fn propose_at_any_version(
         &self,
         commands: Arc<[Command]>,
         deadline: Instant,
@@ -80,8 +88,7 @@ impl LeaderOperations {
         }
         let bytes = commands.iter().map(|command| command.encoded_len() as u64).sum();
         match (self.network.admit(bytes), &machine.disk_machine) {
-            // Older members cannot record a refusal.
-            (Err(_), Some(disk_machine)) if machine.version().number > version::FIRST => {
+            (Err(_), Some(disk_machine)) => {
                 Box::pin(self.propose_on_full_disk(&**disk_machine, &commands, deadline)).await
             }
             (_admitted, _) => self.write(EntryContent::Batch(commands)).await,

@@ -127,8 +127,8 @@ async fn send(
     deadline: Instant,
 ) -> Result<LeaderAnswer, ConsensusError> {
     if leader.network.machine.version().number >= version::FOURTH {
-        // A client of an older release names no entry. While this node waits for a leader, it can
-        // send another copy.
+        // A client that has asked for a position below version 4 names no entry. While this node
+        // waits for a leader, it can send another copy.
         let known = leader.known_commit();
         for proposal in batch.iter_mut().filter(|proposal| proposal.open.is_none()) {
             proposal.command.id.seen.get_or_insert(known);

@@ -3,6 +3,9 @@
 //!
 //! An entry raises the cluster version. A member without the new version stops at that entry, so it
 //! never skips a command that another member applies.
+//!
+//! New clusters, old data and old backups begin below [`version::MINIMUM`], where commands must
+//! wait. The rise to that version therefore waits neither for silent members nor for common types.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,6 +22,9 @@ use crate::protocol::member::Member;
 use crate::protocol::proposal::EntryContent;
 use crate::protocol::version::{self, SupportedVersions, Upgrade, runs_older_release};
 use crate::state_machine::kind::{self, MachineKind};
+
+/// What a member has answered to the question for its versions.
+type VersionAnswer = (NodeId, Result<SupportedVersions, Status>);
 
 /// Pause between two attempts, while this program supports more than the cluster uses.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -52,6 +58,33 @@ impl LeaderOperations {
         }
     }
 
+    /// Raises the version, unless the cluster has [`version::MINIMUM`] already. Fails while a
+    /// member reports that it lacks that version.
+    pub(super) async fn reach_minimum_version(&self) -> AttemptResult<()> {
+        let machine = &self.network.machine;
+        let is_reached = || machine.version().number >= version::MINIMUM;
+        if is_reached() {
+            return AttemptResult::Done(());
+        }
+
+        let newest = machine.typed.as_ref().map_or(&[][..], |typed| typed.newest());
+        let mut applied = machine.applied();
+        let reaching = async { applied.wait_for(|_| is_reached()).await.is_ok() };
+        let attempt = tokio::select! {
+            biased;
+            attempt = Box::pin(self.upgrade(newest)) => attempt,
+            // Another request has begun earlier, and has waited for the members already.
+            true = reaching => return AttemptResult::Done(()),
+        };
+        match attempt {
+            _ if is_reached() => AttemptResult::Done(()),
+            AttemptResult::Done(Upgraded { obstacle: Some(obstacle), .. }) => {
+                AttemptResult::Failed(obstacle)
+            }
+            failure => failure.map(drop),
+        }
+    }
+
     /// Raises the version as far as all members allow. `wanted` are the newest types of the node
     /// that asks.
     pub(crate) async fn upgrade(&self, wanted: &[u8]) -> AttemptResult<Upgraded> {
@@ -60,24 +93,21 @@ impl LeaderOperations {
         }
         let machine = &self.network.machine;
         let membership = self.local.membership();
-        let asking = membership.nodes().map(|(&id, member)| async move {
-            // A member that does not answer can run any version.
-            let support = self.support_of(id, member).await;
-            support
-                .map(|support| (id, support))
-                .map_err(|e| format!("node {id} does not answer ({})", e.code))
-        });
-        let answers: Result<Vec<_>, String> = join_all(asking).await.into_iter().collect();
+        let asking = membership
+            .nodes()
+            .map(|(&id, member)| async move { (id, self.support_of(id, member).await) });
+        let answers: Vec<VersionAnswer> = join_all(asking).await;
+        if let Some((id, _)) = answers.iter().find(|(_, answer)| lacks_minimum(answer)) {
+            let obstacle = Some(runs_older_release(*id));
+            return AttemptResult::Done(Upgraded { since: machine.version().since, obstacle });
+        }
+
         let _changing = self.change_lock.lock().await;
         let version = machine.version();
-        let (upgrade, obstacle) = match answers.and_then(|members| self.select(members, wanted)) {
+        let (upgrade, obstacle) = match self.select(answers, wanted) {
             Ok(selected) => selected,
-            Err(obstacle) => {
-                return AttemptResult::Done(Upgraded {
-                    since: version.since,
-                    obstacle: Some(obstacle),
-                });
-            }
+            // A silent member counts as supporting the minimum. Its types are unknown.
+            Err(obstacle) => (version.upgrade_to_minimum(), Some(obstacle)),
         };
         if upgrade.number > version.number || upgrade.types != version.types {
             if self.local.membership().log_id() != membership.log_id() {
@@ -94,29 +124,31 @@ impl LeaderOperations {
                         .to_owned(),
                 );
             }
-            tracing::info!(
-                "every member supports cluster version {} and the same data types, so the cluster \
-                 now uses that version and those types",
-                now.number
-            );
+            tracing::info!("upgraded the data formats, with cluster version {}", now.number);
         }
         AttemptResult::Done(Upgraded { since: machine.version().since, obstacle })
     }
 
     /// Returns the newest version that all members support, and the reason if it is not the wanted
-    /// one.
+    /// one. Fails unless every member has answered.
     fn select(
         &self,
-        members: Vec<(NodeId, SupportedVersions)>,
+        answers: Vec<VersionAnswer>,
         wanted: &[u8],
     ) -> Result<(Upgrade, Option<String>), String> {
+        let mut members = Vec::new();
+        for (id, answer) in answers {
+            let support = answer.map_err(|e| format!("node {id} does not answer ({})", e.code))?;
+            members.push((id, support));
+        }
+
         let version = self.network.machine.version();
         let typed = &self.network.machine.typed;
         let oldest = members.iter().min_by_key(|(_, support)| support.number);
         let (oldest, number) = oldest
             .map(|(id, support)| (*id, support.number))
             .ok_or("the cluster has no members")?;
-        if number == version::FIRST || number < version.number {
+        if number < version.number {
             return Err(runs_older_release(oldest));
         }
         if let Some((id, _)) =
@@ -265,13 +297,12 @@ impl LeaderOperations {
             }
         };
         let version = machine.version();
-        if support.number < version.number {
+        let needed = version.number.max(version::MINIMUM);
+        if support.number < needed {
             return AttemptResult::Refused(format!(
-                "the cluster uses the data formats of cluster version {}, but {}, which supports \
-                 only cluster version {}: upgrade Octopii on node {id}, then add the node again",
-                version.number,
-                runs_older_release(id),
-                support.number
+                "the cluster needs the data formats of cluster version {needed}, but {}. Then add \
+                 the node again",
+                runs_older_release(id)
             ));
         }
         let Some(typed) = &machine.typed else { return AttemptResult::Done(()) };
@@ -315,5 +346,13 @@ impl LeaderOperations {
     ) -> Result<VersionReply, Status> {
         let timeout = message::HELLO_TIMEOUT.max(self.config.election_timeout_max);
         self.network.call(id, member, message::VERSION, (), timeout).await
+    }
+}
+
+/// Returns whether a member has shown that it is too old. The oldest ones lack the question.
+fn lacks_minimum(answer: &Result<SupportedVersions, Status>) -> bool {
+    match answer {
+        Ok(support) => support.number < version::MINIMUM,
+        Err(status) => status.code == Code::Unimplemented,
     }
 }

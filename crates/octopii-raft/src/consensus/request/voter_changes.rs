@@ -260,8 +260,10 @@ impl LeaderOperations {
         let last = self.local.raft.metrics().borrow_watched().last_log_index;
         let test_entry = last.map_or(0, |last| last + 1);
         let writing = async {
+            // The change may remove the member that holds the cluster version back.
+            let write =
+                || Box::pin(self.propose_at_any_version([Command::no_op()].into(), deadline));
             // A new leader refuses writes until a majority has answered it.
-            let write = || Box::pin(self.propose([Command::no_op()].into(), deadline));
             while !matches!(write().await, AttemptResult::Done(_)) {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }

@@ -1,8 +1,7 @@
 //! Applies the changes of releases.
 //!
-//! Members of 0.1.2 apply the same log below cluster version 5. Until then, no ledger and no
-//! progress may reach the store. Likewise, members of 0.1.3 know neither rollout tracking nor its
-//! rules.
+//! An old log must give the state that it gave when it was written. Below cluster version 5, no
+//! ledger and no progress may therefore reach the store, and below version 6 no rollout tracking.
 
 use std::io;
 use std::time::Duration;

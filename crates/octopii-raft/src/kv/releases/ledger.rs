@@ -39,7 +39,7 @@ pub struct RolloutTracking {
     /// The followers with a turn that have said that they take it. Only they can have switched.
     pub taken: BTreeSet<(NodeId, u64)>,
     /// The running rollback of a rollout that has ended. It is itself a rollout, of the version
-    /// `before`, so followers of 0.1.3 take part in it.
+    /// `before`.
     pub rollback: Option<RolloutRecord>,
     /// Whether the rollout was rolled back automatically, and no `undo` has come since.
     pub absorbs_undo: bool,

@@ -145,7 +145,7 @@ impl RolloutRecord {
     }
 }
 
-/// Returns the running followers that can wait for a turn. Those of 0.1.2 know only the head.
+/// Returns the running followers that can wait for a turn. Old logs have others too.
 pub(super) fn participants(followers: &[FollowerRecord]) -> impl Iterator<Item = &FollowerRecord> {
     followers.iter().filter(|it| it.progress.is_some() && !it.report.has_stopped)
 }

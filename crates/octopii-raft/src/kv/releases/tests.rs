@@ -186,7 +186,7 @@ fn an_earlier_cluster_version_and_wrong_names_are_rejected() {
     for name in ["", "..", "a/b", "Site", "-a", "a b", &"a".repeat(65)] {
         assert!(store.change(name, begin.clone()).unwrap_err().contains("not a valid release"));
     }
-    store.version = version::THIRD;
+    store.version = version::FOURTH - 1;
     assert!(store.change("site", begin).unwrap_err().contains("cluster version"));
 }
 

@@ -46,7 +46,7 @@ pub(in crate::kv) fn apply(
         AccessCommand::ForToken { token, idempotency, command } => {
             encode(apply_for(state, token, idempotency, &command, apply_inner)?)
         }
-        // An older member cannot decode the command, and rejects it.
+        // A member without that version cannot decode the command, and rejects it.
         AccessCommand::Release(_, change) if state.cluster_version < change.since() => {
             let reason = format!(
                 "`octopii release` needs the data formats of cluster version {}: upgrade every \
@@ -151,7 +151,7 @@ fn check(
     holder: CredentialHolder,
     command: &StoreCommand<'_>,
 ) -> Result<Option<TokenRefusal>, MachineError> {
-    // Members of 0.1.1 reject some commands for tokens, so all members must.
+    // Some commands are rejected only for tokens. Stored logs must get the same results again.
     let is_node = matches!(holder.owner, LeaseOwner::Node(_));
     Ok(match command {
         StoreCommand::Public(KvCommand::GrantLease(_)) => None,

@@ -40,29 +40,21 @@ struct World {
 }
 
 pub(super) fn run(seed: u64) -> Trace {
-    let packet_faults = PacketFaults { loss: 0.01, duplication: 0.01, ..PacketFaults::default() };
-    Scenario::run(seed, Options { packet_faults, ..Options::default() }, |scenario| {
-        let world = Rc::new(World::default());
-        world.writing.set(true);
-        let authority = ClusterAuthority::generate().unwrap();
-        for (name, id) in NODES.into_iter().zip(1..) {
-            let (identity, world) = (authority.issue(id).unwrap(), Rc::clone(&world));
-            scenario.host(name, move |machine| node(machine, identity.clone(), Rc::clone(&world)));
-        }
+    run_with(seed, |scenario, world| {
         let mut rng = scenario.rng("faults");
-        progress(scenario, &world, 20);
+        progress(scenario, world, 20);
 
         // Cut the power of the leader at one of its disk operations, during a stream of writes.
-        let leader = leader(scenario, &world);
-        lose_power(scenario, &world, &leader, rng.below(40));
-        progress(scenario, &world, 20);
+        let leader = leader(scenario, world);
+        lose_power(scenario, world, &leader, rng.below(40));
+        progress(scenario, world, 20);
         boot(scenario, &[&leader]);
-        progress(scenario, &world, 20);
+        progress(scenario, world, 20);
 
         // Cut the power of all nodes at once, right after an acknowledged write. Only the content
         // of the disks survives.
         for _ in 0..3 {
-            progress(scenario, &world, 1 + rng.below(10) as usize);
+            progress(scenario, world, 1 + rng.below(10) as usize);
             for name in NODES {
                 scenario.crash(name);
             }
@@ -70,7 +62,55 @@ pub(super) fn run(seed: u64) -> Trace {
             scenario.run_for(Duration::from_millis(rng.below(500)));
             boot(scenario, &NODES);
         }
-        progress(scenario, &world, 20);
+        progress(scenario, world, 20);
+    })
+}
+
+/// A member fails before the first leader has asked for its version. The others lose power while
+/// their first commands wait for the upgrade, or soon after it.
+pub(super) fn run_first_upgrade(seed: u64) -> Trace {
+    run_with(seed, |scenario, world| {
+        let [founder, other, silent] = NODES;
+        let status = |name: &str| world.nodes.borrow().get(name).map(Consensus::status);
+        let is_member = |name| status(name).is_some_and(|status| !status.members.is_empty());
+        let has_version =
+            |name, number| status(name).is_some_and(|it| it.cluster_version == number);
+        let patience = Duration::from_secs(30);
+        scenario.run_until(patience, || is_member(founder)).expect("the cluster forms");
+        scenario.crash(silent);
+        world.nodes.borrow_mut().remove(silent);
+        scenario.run_until(patience, || is_member(other)).expect("a leader replicates its log");
+
+        let mut rng = scenario.rng("faults");
+        for _ in 0..3 {
+            scenario.run_for(Duration::from_millis(rng.below(1500)));
+            let name = [founder, other][rng.below(2) as usize];
+            scenario.crash(name);
+            world.nodes.borrow_mut().remove(name);
+            boot(scenario, &[name]);
+        }
+        progress(scenario, world, 60);
+        assert!(has_version(founder, 6) && has_version(other, 6));
+
+        boot(scenario, &[silent]);
+        let is_upgraded = || NODES.into_iter().all(|name| has_version(name, 7));
+        scenario.run_until(patience, is_upgraded).expect("every member answers");
+        progress(scenario, world, 20);
+    })
+}
+
+/// Starts the nodes, runs the `faults`, and compares the contents with the acknowledged writes.
+fn run_with(seed: u64, faults: fn(&mut Scenario, &World)) -> Trace {
+    let packet_faults = PacketFaults { loss: 0.01, duplication: 0.01, ..PacketFaults::default() };
+    Scenario::run(seed, Options { packet_faults, ..Options::default() }, move |scenario| {
+        let world = Rc::new(World::default());
+        world.writing.set(true);
+        let authority = ClusterAuthority::generate().unwrap();
+        for (name, id) in NODES.into_iter().zip(1..) {
+            let (identity, world) = (authority.issue(id).unwrap(), Rc::clone(&world));
+            scenario.host(name, move |machine| node(machine, identity.clone(), Rc::clone(&world)));
+        }
+        faults(scenario, &world);
 
         world.writing.set(false);
         let everyone = || world.contents.borrow().len() == NODES.len();
@@ -208,4 +248,9 @@ impl StateMachine for Recorded {
 #[test]
 fn cluster_is_deterministic() {
     replay::check_deterministic("cluster", sweep(2, 5));
+}
+
+#[test]
+fn first_upgrade_loses_no_write_beside_a_silent_member() {
+    replay::soak("first_upgrade", sweep(4, 50), &[]);
 }

@@ -13,7 +13,7 @@ use super::orders::FollowerOrders;
 use super::{Follow, FollowEvent, RETRY};
 use crate::client::deny_if_revoked;
 use crate::release::exchange::call::is_transient;
-use crate::release::handle::{RENEWAL, Releases};
+use crate::release::handle::{RENEWAL, ReleaseSnapshot, Releases};
 use crate::release::local::site::DeploySite;
 use crate::release::protocol::View;
 
@@ -22,8 +22,7 @@ use crate::release::protocol::View;
 pub(super) struct FollowerStatus {
     pub(super) report: FollowerReport,
     pub(super) progress: FollowerProgress,
-    /// `None` until the follower has seen cluster version 6.
-    pub(super) detail: Option<FollowerDetail>,
+    pub(super) detail: FollowerDetail,
 }
 
 /// The way of one follower to its cluster.
@@ -38,23 +37,19 @@ impl FollowerStatus {
     /// Adds an `activity`, which goes on during the open `rollout`. Returns whether that is news.
     pub(super) fn add(&mut self, activity: FollowerActivity, rollout: Option<u64>) -> bool {
         let before = self.clone();
-        let Some(detail) = &mut self.detail else { return false };
-        detail.activity = Some(activity);
+        self.detail.activity = Some(activity);
         // Without an answer to a new rollout, the follower would look dead.
         if let Some(rollout) = rollout.filter(|id| *id != self.progress.rollout) {
             self.progress =
                 FollowerProgress { rollout, phase: FollowerPhase::Busy, ..self.progress };
-            detail.takes_turn = false;
+            self.detail.takes_turn = false;
         }
         *self != before
     }
 
     pub(super) fn into_change(self, replaces: Option<u64>) -> Change {
         let Self { report, progress, detail } = self;
-        match detail {
-            Some(detail) => Change::FollowerStatusV3 { report, progress, detail, replaces },
-            None => Change::FollowerStatusV2 { report, progress, replaces },
-        }
+        Change::FollowerStatusV3 { report, progress, detail, replaces }
     }
 }
 
@@ -84,24 +79,24 @@ impl<'a> FollowerClient<'a> {
             // A majority of the nodes must call a client revoked. Members that it cannot reach, as
             // behind a forwarded port, would prevent that.
             let releases = if failures % 2 == 1 { own.clone() } else { self.releases() };
-            let (snapshot, view) =
-                match releases.read(name, changed, false).await.map_err(deny_if_revoked) {
-                    Ok(read) => read,
-                    Err(error) if is_fatal(&error) || (*runs_once && changed.is_none()) => {
-                        return error;
+            let read = releases.read(name, changed, false).await.map_err(deny_if_revoked);
+            let (snapshot, view) = match read.and_then(require_turns) {
+                Ok(read) => read,
+                Err(error) if is_fatal(&error) || (*runs_once && changed.is_none()) => {
+                    return error;
+                }
+                Err(error) => {
+                    failures += 1;
+                    if failures == 2 {
+                        on_event(FollowEvent::Warning(format!(
+                            "the cluster does not answer: {}",
+                            error.message
+                        )));
                     }
-                    Err(error) => {
-                        failures += 1;
-                        if failures == 2 {
-                            on_event(FollowEvent::Warning(format!(
-                                "the cluster does not answer: {}",
-                                error.message
-                            )));
-                        }
-                        own.client.executor().sleep(RETRY.jittered(failures)).await;
-                        continue;
-                    }
-                };
+                    own.client.executor().sleep(RETRY.jittered(failures)).await;
+                    continue;
+                }
+            };
             failures = 0;
             if !snapshot.record.versions.is_empty()
                 && let Err(error) = self.check_formation(site, view.formation).await
@@ -175,6 +170,41 @@ impl<'a> FollowerClient<'a> {
     }
 }
 
+/// Fails for a release in a cluster below version 6. That cluster rejects the reports of this
+/// follower, so its rollouts would move the head without giving the follower a turn.
+fn require_turns(
+    (snapshot, view): (ReleaseSnapshot, View),
+) -> Result<(ReleaseSnapshot, View), Status> {
+    if view.stored.tracks_rollouts || snapshot.record.versions.is_empty() {
+        return Ok((snapshot, view));
+    }
+    let message = "release followers need cluster version 6: start and upgrade every member, or \
+        remove the members that `octopii cluster status` names";
+    Err(Status::new(Code::Unavailable, message))
+}
+
 fn is_fatal(error: &Status) -> bool {
     !is_transient(error) && error.code != Code::ResourceExhausted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn follower_waits_for_cluster_version_6_before_it_obeys_a_release() {
+        let read = |has_version, tracks_rollouts| {
+            let mut snapshot = ReleaseSnapshot::default();
+            if has_version {
+                snapshot.record.versions.insert(2, Default::default());
+            }
+            let mut view = View::default();
+            view.stored.tracks_rollouts = tracks_rollouts;
+            require_turns((snapshot, view))
+        };
+        assert!(read(true, true).is_ok());
+        assert!(read(false, false).is_ok(), "a new cluster has no release yet");
+        let error = read(true, false).unwrap_err();
+        assert!(error.message.contains("cluster version 6") && !is_fatal(&error), "{error}");
+    }
 }

@@ -11,7 +11,6 @@ pub(super) struct FollowerOrders {
     pub(super) record: ReleaseRecord,
     /// During a rollback, that is its rollout.
     pub(super) ledger: ReleaseLedger,
-    pub(super) tracks_rollouts: bool,
     /// Whether this follower is in the latest batch of an open rollout, and has not confirmed.
     pub(super) is_in_batch: bool,
     /// Whether it may also switch. The cluster must first know that it takes its turn, because it
@@ -22,15 +21,14 @@ pub(super) struct FollowerOrders {
 impl FollowerOrders {
     /// Returns the orders for the follower with this `key`.
     pub(super) fn new(snapshot: ReleaseSnapshot, key: (NodeId, u64)) -> Self {
-        let ReleaseSnapshot { record, mut ledger, tracks_rollouts, .. } = snapshot;
+        let ReleaseSnapshot { record, mut ledger, .. } = snapshot;
         ledger.show_rollback();
         let is_in_batch = ledger.open_rollout().is_some_and(|rollout| rollout.turns.contains(&key));
         // Nobody switches in a halted rollout, and the cluster records no claims for it.
         let is_running =
             ledger.rollout.as_ref().is_some_and(|it| it.state == RolloutState::Running);
-        let needs_claim = tracks_rollouts && is_running;
-        let has_turn = is_in_batch && (!needs_claim || ledger.tracking.taken.contains(&key));
-        Self { record, ledger, tracks_rollouts, is_in_batch, has_turn }
+        let has_turn = is_in_batch && (!is_running || ledger.tracking.taken.contains(&key));
+        Self { record, ledger, is_in_batch, has_turn }
     }
 
     /// Returns whether a halted rollout would keep a follower at `version` behind the last good

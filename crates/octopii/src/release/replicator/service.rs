@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use octopii_raft::internal::releases::{Change, VersionOrigin, check_name};
+use octopii_raft::internal::releases::{Change, check_name};
 use octopii_raft::{Consensus, ConsensusError};
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::Right;
+use octopii_transport::internal::RUNS_OLDER_VERSION;
 
 use super::ReleaseReplicator;
 use crate::release::exchange::call::{TransferCallResponses, done, respond};
@@ -206,21 +207,15 @@ fn admit(
     name: &str,
     mut change: Change,
 ) -> Result<Change, Status> {
-    if let Change::Begin { content, created } = change {
-        change = Change::Publish {
-            content,
-            created,
-            origin: VersionOrigin::default(),
-            needs_ledger: false,
-        };
-    }
     if let Change::Publish { origin, .. } = &mut change {
         origin.node = context.peer.node_id;
     }
     match &mut change {
-        Change::FollowerStatusV1(report)
-        | Change::FollowerStatusV2 { report, .. }
-        | Change::FollowerStatusV3 { report, .. } => {
+        Change::Begin { .. } | Change::Use { .. } | Change::FollowerStatusV1(_) => {
+            let message = format!("the caller {RUNS_OLDER_VERSION}");
+            return Err(Status::new(Code::PermissionDenied, message));
+        }
+        Change::FollowerStatusV2 { report, .. } | Change::FollowerStatusV3 { report, .. } => {
             context.rights.check_release(name, true)?;
             report.node = context.peer.node_id;
         }

@@ -81,7 +81,7 @@ impl ReleaseReplicator {
             bytes = measure().await?;
         }
         let name = &record.name;
-        if !self.consensus.has_rollouts() || record.versions.is_empty() {
+        if record.versions.is_empty() {
             return Ok(());
         }
         let node = self.consensus.node_id();

@@ -94,7 +94,7 @@ impl Fleet {
 #[test]
 fn head_moves_only_after_the_last_batch() {
     let mut fleet = Fleet::new(5);
-    // A follower of 0.1.2 neither gets a turn nor holds the rollout.
+    // In an old log, a follower without progress neither gets a turn nor holds the rollout.
     fleet
         .store
         .change("site", Change::FollowerStatusV1(fleet.report(9, FollowerPhase::Busy)))
@@ -223,7 +223,7 @@ fn rollout_waits_for_a_follower_from_before_the_upgrade() {
     fleet.store.version = version::FOURTH;
     let report = fleet.report(0, FollowerPhase::Busy);
     let lease = fleet.store.change("site", Change::FollowerStatusV1(report.clone())).unwrap();
-    // Members of 0.1.2 store the same bytes, and reject the same changes.
+    // An old log must give the same bytes, and the same rejections.
     let stored = fleet.store.state.get(&follower_key("site", (0, 0))).unwrap().unwrap();
     assert_eq!(stored, wire::encode(&(lease, &report)));
     assert_eq!(fleet.store.state.get(&ledger_key("site")).unwrap(), None);

@@ -143,8 +143,13 @@ fn tokens_need_version_three_and_cannot_manage_tokens() {
 fn certificates_need_version_four_and_share_no_lease_with_a_token() {
     let for_node = |command: &[u8]| [&[132][..], &1_u64.to_le_bytes(), command].concat();
     let (mut store, grant) = (TestStore::new(), KvCommand::GrantLease(Duration::from_secs(1)));
-    let early =
-        store.0.apply(&KvStore, 10, version::THIRD, &for_node(&grant.encode()), &mut Vec::new());
+    let early = store.0.apply(
+        &KvStore,
+        10,
+        version::FOURTH - 1,
+        &for_node(&grant.encode()),
+        &mut Vec::new(),
+    );
     assert!(early.unwrap_err().to_string().contains("needs cluster version 4"));
     let of_token = store.once(1, 0, &grant).unwrap();
     let reply = store.apply(&for_node(&KvCommand::RevokeLease(of_token).encode())).unwrap();

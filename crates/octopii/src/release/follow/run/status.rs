@@ -43,7 +43,6 @@ impl FollowerLoop<'_> {
             leftovers: self.leftovers,
         };
         let detail = FollowerDetail { takes_turn: orders.is_in_batch, activity: None };
-        let detail = orders.tracks_rollouts.then_some(detail);
         let refused = self.refused_versions(orders).collect();
         self.statuses.send_if_modified(|status| {
             let report = FollowerReport {

@@ -1,4 +1,4 @@
-//! The rules of cluster version 6. Reports without a detail are those of followers of 0.1.3.
+//! The rules of cluster version 6. Reports without a detail are those of old logs.
 
 use super::*;
 
@@ -18,7 +18,7 @@ impl Fleet {
         self.send(self.report(id, FollowerPhase::Ready), FollowerPhase::Switched, None);
     }
 
-    /// Reports as a follower of 0.1.4.
+    /// Reports with a detail.
     fn attend(&mut self, id: u64, phase: FollowerPhase, takes_turn: bool) {
         let progress =
             FollowerProgress { rollout: self.rollout().id, phase, ..FollowerProgress::default() };
