@@ -30,7 +30,10 @@ use crate::output::{Output, WithFileName};
 use crate::process::systemd;
 use crate::{identity, revocations, setting_names};
 
-/// Start of the line with the URL of the HTTP port.
+/// Part of the line that a node prints when it has opened its port. `up` waits for it.
+pub(crate) const PORT_ANNOUNCEMENT: &str = " listens on ";
+
+/// Start of the line with the URL of the HTTP port. `up` reads it.
 pub(crate) const HTTP_ANNOUNCEMENT: &str = "HTTP on ";
 
 /// Time in which a node on loopback completes a handshake, even if it is still starting.

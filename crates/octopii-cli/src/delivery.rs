@@ -15,7 +15,7 @@ use octopii::network::ConnectError;
 use octopii::transfer::{Pairing, TransferPlan};
 use octopii::{Address, NodeId, OctopiiNode};
 use octopii_send::internal::lost_host;
-use octopii_ssh::internal::{STOPPED_AT_START, Session, SessionPlan, StopSignal};
+use octopii_ssh::internal::{PeerName, STOPPED_AT_START, Session, SessionPlan, StopSignal};
 
 pub(crate) use self::stream::StreamProducer;
 use crate::context::CommandContext;
@@ -41,7 +41,7 @@ pub(crate) enum Route {
 pub(crate) struct Delivery {
     pub(crate) node: OctopiiNode,
     /// The peers, after their names in the output. The peer of a ticket is not known yet.
-    pub(crate) peers: Vec<(String, Address)>,
+    pub(crate) peers: Vec<(PeerName, Address)>,
     pub(crate) output: Output,
     pub(crate) stop: StopSignal,
     pub(crate) session: Option<Session>,
@@ -52,10 +52,10 @@ pub(crate) struct Delivery {
 #[derive(Clone, Default)]
 pub(crate) struct ResolvedPeers {
     /// For a host name, the first of its addresses that answered.
-    pub(crate) found: Vec<(String, SocketAddr)>,
+    pub(crate) found: Vec<(PeerName, SocketAddr)>,
     /// Host names that could not be resolved, or without a peer that answers, and hosts of ssh
     /// that the command has given up.
-    pub(crate) missing: Vec<(String, ConnectError)>,
+    pub(crate) missing: Vec<(PeerName, ConnectError)>,
 }
 
 impl Route {
@@ -90,7 +90,7 @@ impl Route {
         Ok(match self {
             Self::Peers { peers, identity, id } => {
                 let builder = cx.temporary_node(peers, identity.as_deref(), *id)?;
-                let peers = peers.iter().map(|peer| (peer.to_string(), peer.clone())).collect();
+                let peers = peers.iter().map(|peer| (PeerName::node(peer), peer.clone())).collect();
                 Delivery::new(cx.start(builder).await?, peers, output, stop)
             }
             Self::Hosts(hosts) => {
@@ -113,7 +113,7 @@ impl Route {
 impl Delivery {
     pub(crate) fn new(
         node: OctopiiNode,
-        peers: Vec<(String, Address)>,
+        peers: Vec<(PeerName, Address)>,
         output: Output,
         stop: StopSignal,
     ) -> Self {
@@ -188,7 +188,7 @@ impl Delivery {
 /// Lets each transfer of a watch of `source` print its progress events. A watch has no bars.
 pub(crate) fn report_watch(
     output: Output,
-    peers: &[(String, Address)],
+    peers: &[(PeerName, Address)],
     source: &Path,
     options: &mut TransferPlan,
 ) {
@@ -199,14 +199,14 @@ pub(crate) fn report_watch(
 
 /// Names the only host in a failure, or replaces the failure by the loss of that host.
 fn in_terms_of_host(failure: Failure, session: &Session) -> Failure {
-    if failure.kind == FailureKind::Stopped {
+    if failure.kind() == FailureKind::Stopped {
         return failure;
     }
     if let Some(loss) = session.loss() {
-        return loss.into();
+        return loss;
     }
     match session.only_host() {
-        Some(host) => failure.naming(&host.target().to_string()),
+        Some(host) => failure.naming(&host.name()),
         None => failure,
     }
 }
@@ -216,8 +216,8 @@ impl ResolvedPeers {
         self.found.iter().map(|(_, addr)| *addr)
     }
 
-    pub(crate) fn label(&self, addr: SocketAddr) -> String {
+    pub(crate) fn label(&self, addr: SocketAddr) -> PeerName {
         let found = self.found.iter().find(|found| found.1 == addr);
-        found.map_or_else(|| addr.to_string(), |found| found.0.clone())
+        found.map_or_else(|| PeerName::node(&addr.into()), |found| found.0.clone())
     }
 }

@@ -13,7 +13,7 @@ use octopii::{Client, NodeId, OctopiiRuntime};
 use octopii_ssh::internal::MustFinish;
 use tokio::time::{Instant, sleep};
 
-use crate::context::HTTP_ANNOUNCEMENT;
+use crate::context::{HTTP_ANNOUNCEMENT, PORT_ANNOUNCEMENT};
 use crate::exit::Failure;
 use crate::identity::issue_temporary;
 
@@ -115,7 +115,8 @@ impl LocalCluster {
     /// Waits until every process answers, and updates the addresses of the HTTP ports.
     pub(crate) async fn wait_until_ready(&mut self) -> Result<(), Failure> {
         for process in self.processes.values_mut() {
-            let last_line = if self.http.is_empty() { " listens on " } else { HTTP_ANNOUNCEMENT };
+            let last_line =
+                if self.http.is_empty() { PORT_ANNOUNCEMENT } else { HTTP_ANNOUNCEMENT };
             process.wait_until_ready(&self.client, last_line).await?;
             if let Some(addr) = self.http.get_mut(&process.id) {
                 *addr = process.http_addr()?;

@@ -139,13 +139,15 @@ fn main() -> ExitCode {
     log::print_repeated();
     log::STDOUT.drain(log::LAST_WAIT);
     match &outcome {
-        Err(failure) if failure.kind == FailureKind::Usage => args::exit_with_usage_error(failure),
-        Err(failure) if failure.kind == FailureKind::Reported => {}
+        Err(failure) if failure.kind() == FailureKind::Usage => {
+            args::exit_with_usage_error(failure)
+        }
+        Err(failure) if failure.kind() == FailureKind::Reported => {}
         Err(failure) => output.failure(failure),
         Ok(()) => {}
     }
     log::STDERR.drain(log::LAST_WAIT);
-    outcome.map_or_else(|failure| failure.code.into(), |()| ExitCode::SUCCESS)
+    outcome.map_or_else(|failure| failure.exit_code().into(), |()| ExitCode::SUCCESS)
 }
 
 /// A node checks the variables of its settings when it reads them.
@@ -168,7 +170,7 @@ fn confirm_success(output: Output) {
 fn end_on_signals(is_rsync: bool) -> Result<(), Failure> {
     /// The exit code of rsync after a signal.
     const RSYNC_INTERRUPTED: u8 = 20;
-    let code = if is_rsync { RSYNC_INTERRUPTED } else { FailureKind::Stopped as u8 };
+    let code = if is_rsync { RSYNC_INTERRUPTED } else { FailureKind::Stopped.exit_code() };
     enforce_signals(code).map_err(|e| Failure::failed(format!("cannot listen for signals: {e}")))
 }
 
@@ -187,7 +189,7 @@ fn run(output: Output, command: Command) -> Result<(), Failure> {
         outcome
     });
     runtime.shutdown(std::time::Duration::from_secs(2));
-    let outcome = outcome.map_err(|failure| match failure.kind {
+    let outcome = outcome.map_err(|failure| match failure.kind() {
         FailureKind::Unreachable if asks_local_nodes => Failure::unreachable(format!(
             "{failure}; `octopii up` starts the local nodes, and --node selects other nodes"
         )),

@@ -197,7 +197,7 @@ impl Output {
     pub(crate) fn failure(self, failure: &Failure) {
         self.notice(
             format!("octopii: {failure}"),
-            &json!({ "error": failure.to_string(), "code": failure.code }),
+            &json!({ "error": failure.to_string(), "code": failure.exit_code() }),
         );
     }
 

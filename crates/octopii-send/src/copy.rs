@@ -21,7 +21,7 @@ use octopii::TransferError;
 use octopii::internal::{WORTH_A_CHAIN, WORTH_A_CHUNK};
 use octopii::network::ConnectError;
 use octopii::transfer::display_path;
-use octopii_ssh::internal::{STOPPED_AT_START, StopSignal};
+use octopii_ssh::internal::{Error, ErrorKind, PeerName, STOPPED_AT_START, StopSignal};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
@@ -31,7 +31,6 @@ use self::locks::{OwnLocks, is_locked_out};
 use self::outcome_queue::{OutcomeQueue, OutputPosition};
 use crate::destination::groups::DestinationGrouper;
 use crate::destination::{Destination, Destinations, describe_absent};
-use crate::error::{Error, ErrorKind};
 use crate::event::{Event, TransferKind};
 use crate::item::ItemReceivers;
 use crate::job::SendJob;
@@ -42,7 +41,7 @@ use crate::source_host::resumption::SourceHostResumption;
 /// A destination that shares the transfer of an item.
 struct GroupMember {
     at: usize,
-    peer: (String, SocketAddr),
+    peer: (PeerName, SocketAddr),
     /// Gets the outcome if the destination is locked out, and is dropped after any other one.
     locked_out: oneshot::Sender<PeerOutcome>,
 }
@@ -102,7 +101,7 @@ pub(crate) async fn run(
     if let Some(session) = to.session()
         && absent == all
     {
-        return Ok(session.first_logins().await?);
+        return session.first_logins().await;
     }
     scheduler.ledger.borrow().conclude()?;
     if all - absent < job.plan.options.quorum().unwrap_or(all) {
@@ -224,7 +223,7 @@ impl SendScheduler<'_> {
     }
 
     /// Sends one item. Repeats a directory as long as its lock can end by itself.
-    async fn send_item(&self, at: usize, item: usize, peer: (String, SocketAddr)) {
+    async fn send_item(&self, at: usize, item: usize, peer: (PeerName, SocketAddr)) {
         let destination = &self.destinations[at];
         let has_limit = self.job.plan.items[item].options.max_delete().is_some();
         let mut is_first_attempt = true;
@@ -262,7 +261,7 @@ impl SendScheduler<'_> {
         &self,
         at: usize,
         item: usize,
-        peer: (String, SocketAddr),
+        peer: (PeerName, SocketAddr),
         is_shared: bool,
     ) -> Option<PeerOutcome> {
         let (locked_out, refusal) = oneshot::channel();

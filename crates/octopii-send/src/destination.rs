@@ -8,7 +8,7 @@ use std::time::Duration;
 use octopii::network::ConnectError;
 use octopii::transfer::TransferPlan;
 use octopii::{Address, OctopiiNode};
-use octopii_ssh::internal::{RemoteHost, SILENCE, Session};
+use octopii_ssh::internal::{PeerName, RemoteHost, SILENCE, Session};
 
 /// Time in which the remote side of a lost login gives up, and exits.
 const ORPHAN_LIFETIME: Duration = SILENCE.saturating_add(Duration::from_secs(5));
@@ -19,13 +19,13 @@ pub enum Destinations<'a> {
     /// The hosts of a session.
     Hosts(&'a Session),
     /// Running nodes, after their names in the output.
-    Peers(&'a [(String, Address)]),
+    Peers(&'a [(PeerName, Address)]),
 }
 
 /// An ssh host, or a running node.
 pub(crate) enum Destination {
     Host(RemoteHost),
-    Peer(String, Address),
+    Peer(PeerName, Address),
 }
 
 impl<'a> Destinations<'a> {
@@ -50,9 +50,9 @@ impl<'a> Destinations<'a> {
 }
 
 impl Destination {
-    pub(crate) fn label(&self) -> String {
+    pub(crate) fn label(&self) -> PeerName {
         match self {
-            Self::Host(host) => host.target().to_string(),
+            Self::Host(host) => host.name(),
             Self::Peer(label, _) => label.clone(),
         }
     }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use octopii::TransferError;
 use octopii::transfer::{Progress, TransferPlan, TreeReport};
+use octopii_ssh::internal::{Error, PeerName};
 
-use crate::error::Error;
 use crate::outcome::PeerOutcome;
 use crate::outcome::summary::Summary;
 use crate::plan::SendItem;
@@ -45,7 +45,7 @@ pub struct TransferStart<'a> {
     /// The file or directory.
     pub source: &'a Path,
     /// The names of the receivers, with their addresses.
-    pub peers: &'a [(String, SocketAddr)],
+    pub peers: &'a [(PeerName, SocketAddr)],
     /// What the transfer carries.
     pub kind: TransferKind,
 }
@@ -71,9 +71,9 @@ pub enum TransferKind {
 pub enum Event<'a> {
     /// An item has its outcome at one of the `peers` destinations that were reached. Outcomes
     /// follow the order of the command, unless one is late by more than a second.
-    Outcome { item: &'a SendItem, peer: &'a str, peers: usize, outcome: &'a PeerOutcome },
+    Outcome { item: &'a SendItem, peer: &'a PeerName, peers: usize, outcome: &'a PeerOutcome },
     /// A directory is locked at a peer. The lock may end soon, so the peer waits.
-    Locked { item: &'a SendItem, peer: &'a str },
+    Locked { item: &'a SendItem, peer: &'a PeerName },
     /// Only `good` of `all` peers have a file, but they are its `quorum`.
     Quorum { good: usize, all: usize, quorum: usize },
     /// The user should know this, although nothing has failed.
@@ -85,11 +85,11 @@ pub enum Event<'a> {
     /// A watch has made a transfer to a peer.
     WatchSent(WatchReport<'a>),
     /// A watch has lost a peer, and tries again.
-    WatchInterrupted { peer: &'a str, error: &'a TransferError },
+    WatchInterrupted { peer: &'a PeerName, error: &'a TransferError },
     /// A watch cannot see its directory for this reason, and waits for it.
     Unwatched(&'a str),
     /// A host of a release has its result.
-    Release { peer: &'a str, event: ReleaseEvent<'a> },
+    Release { peer: &'a PeerName, event: ReleaseEvent<'a> },
     /// The source host of `send --from` has printed a line.
     Relayed(&'a RelayedLine),
     /// Its progress bars show this from now on.
@@ -100,7 +100,7 @@ pub enum Event<'a> {
 #[derive(Clone, Copy)]
 pub struct WatchReport<'a> {
     /// The name of the receiver.
-    pub peer: &'a str,
+    pub peer: &'a PeerName,
     /// What the transfer has changed.
     pub report: &'a TreeReport,
     /// Whether no entry has failed, and no further change waits.

@@ -8,13 +8,12 @@ use std::pin::pin;
 
 use octopii::transfer::TransferPlan;
 use octopii_ssh::internal::{
-    LoginBroker, Permits, STOPPED_AT_START, StopSignal, read_value, write_value,
+    Error, ErrorKind, LoginBroker, Permits, STOPPED_AT_START, StopSignal, read_value, write_value,
 };
 use serde::de::DeserializeOwned;
 use tokio::io::DuplexStream;
 use tokio::sync::Mutex;
 
-use crate::error::{Error, ErrorKind};
 use crate::event::{Event, Observer};
 use crate::outcome::summary::{ItemResult, Summary};
 use crate::plan::{SendItem, SendMode, SendPlan};
@@ -139,7 +138,7 @@ impl SourceHost<'_> {
 
 impl<P: SourcePlanner> DelegatedRun<'_, P> {
     async fn run(&mut self) -> Result<(), P::Error> {
-        let mut stream = self.broker.connect().await.map_err(Error::from)?;
+        let mut stream = self.broker.connect().await?;
         loop {
             self.has_advanced = false;
             let outcome = self.attempt(stream).await;
@@ -151,7 +150,7 @@ impl<P: SourcePlanner> DelegatedRun<'_, P> {
             };
             stream = match self.broker.reconnect(error, self.has_advanced).await {
                 Ok(stream) => stream,
-                Err(loss) => return Ok(self.conclude_early(loss.into())?),
+                Err(loss) => return Ok(self.conclude_early(loss)?),
             };
         }
     }

@@ -1,7 +1,7 @@
 //! Items for `octopii-cli`. They can change with every version.
 
 pub use crate::destination::{Destinations, lost_host};
-pub use crate::error::{Error, ErrorKind, FailedRollout, JobError, is_host, name_host};
+pub use crate::error::{FailedRollout, JobError};
 pub use crate::event::{
     Event, Observer, ProgressFn, ProgressView, ReleaseEvent, TransferKind, TransferStart,
     WatchReport,

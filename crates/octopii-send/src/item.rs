@@ -6,11 +6,11 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use octopii::transfer::{Phase, Progress, Source, TransferPlan};
+use octopii_ssh::internal::{Error, PeerName};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::error::Error;
 use crate::event::{ProgressFn, TransferKind, TransferStart};
 use crate::job::SendJob;
 use crate::outcome::{ByteCounts, PeerAnswer, PeerOutcome};
@@ -20,7 +20,7 @@ use crate::plan::{SendItem, SendItemKind};
 #[derive(Clone, Copy)]
 pub(crate) struct ItemReceivers<'a> {
     /// Their names in the output, with their addresses.
-    pub(crate) peers: &'a [(String, SocketAddr)],
+    pub(crate) peers: &'a [(PeerName, SocketAddr)],
     pub(crate) kind: TransferKind,
 }
 

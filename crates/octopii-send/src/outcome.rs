@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use octopii::TransferError;
 use octopii::transfer::{FailureCode, Progress, Receipt, SourceError, TreeReport};
+use octopii_ssh::internal::Error;
 
-use crate::error::Error;
 use crate::plan::SendItem;
 
 /// The answer of a peer, with the cost of its transfer.

@@ -10,9 +10,9 @@ use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use octopii::transfer::{Exclude, FailureCode, Pairing, PairingError, TransferId};
 use octopii::{Peer, TransferError};
-use octopii_ssh::internal::StopSignal;
+use octopii_ssh::internal::{Error, PeerName, StopSignal};
 
-use crate::error::{Error, JobError};
+use crate::error::JobError;
 use crate::event::{Event, TransferKind};
 use crate::item::ItemReceivers;
 use crate::job::SendJob;
@@ -98,7 +98,7 @@ async fn run(
 
 /// Sends an item to one machine, and reports the result.
 async fn send_item(job: SendJob<'_>, item: &SendItem, addr: SocketAddr) -> ItemResult {
-    let label = addr.to_string();
+    let label = PeerName::node(&addr.into());
     let peers = [(label.clone(), addr)];
     let to = ItemReceivers { peers: &peers, kind: TransferKind::Item };
     let tally = RefCell::new(ItemTally::default());

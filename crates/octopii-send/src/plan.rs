@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use octopii::release::Batch;
 use octopii::transfer::{Source, TransferPlan};
-
-use crate::error::Error;
+use octopii_ssh::internal::Error;
 
 /// The sources of a job, and what happens with them.
 #[derive(Clone, Copy)]

@@ -10,11 +10,11 @@ use std::pin::pin;
 use futures_util::future::join_all;
 use octopii::internal::direct::{History, RollbackTarget, Sender};
 use octopii::{Status, TransferError};
-use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START, StopSignal};
+use octopii_ssh::internal::{Error, PeerName, RemoteHost, STOPPED_AT_START, StopSignal};
 
 use self::switch::HostRollout;
 use crate::destination::{Destinations, describe_absent, lost_host};
-use crate::error::{Error, JobError};
+use crate::error::JobError;
 use crate::event::{Event, ReleaseEvent, TransferKind, TransferStart};
 use crate::job::SendJob;
 use crate::plan::ReleaseOptions;
@@ -24,7 +24,7 @@ const NOT_SWITCHED: &str =
 
 /// A host that has the version.
 struct PreparedHost {
-    label: String,
+    label: PeerName,
     remote: RemoteHost,
     addr: SocketAddr,
     version: u64,
@@ -83,8 +83,8 @@ pub(crate) async fn run(
 }
 
 /// Returns the names of the hosts with their addresses. Fails unless all of them are connected.
-fn addresses(hosts: &[RemoteHost]) -> Result<Vec<(String, SocketAddr)>, Error> {
-    let with_addr = |host: &RemoteHost| Some((host.target().to_string(), host.addr()?));
+fn addresses(hosts: &[RemoteHost]) -> Result<Vec<(PeerName, SocketAddr)>, Error> {
+    let with_addr = |host: &RemoteHost| Some((host.name(), host.addr()?));
     let peers: Vec<_> = hosts.iter().filter_map(with_addr).collect();
     if peers.len() < hosts.len() {
         let absent = describe_absent(hosts.len() - peers.len(), hosts.len());
@@ -104,14 +104,14 @@ fn addresses(hosts: &[RemoteHost]) -> Result<Vec<(String, SocketAddr)>, Error> {
 /// Gives every host the version.
 async fn prepare(
     sender: &Sender,
-    peers: &[(String, SocketAddr)],
+    peers: &[(PeerName, SocketAddr)],
     remotes: Vec<RemoteHost>,
     needs_way_back: bool,
 ) -> Vec<Result<PreparedHost, Status>> {
     let addresses: Vec<_> = peers.iter().map(|(_, addr)| *addr).collect();
     let uploads = sender.upload(&addresses).await;
     let describe = async |remote: RemoteHost, addr, upload: Result<(u64, u64), Status>| {
-        let label = remote.target().to_string();
+        let label = remote.name();
         let (version, sent_bytes) = upload?;
         let history =
             if needs_way_back { sender.ways_back(addr).await? } else { History::default() };

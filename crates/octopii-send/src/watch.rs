@@ -8,11 +8,10 @@ use std::pin::pin;
 use futures_util::future::try_join_all;
 use octopii::Address;
 use octopii::transfer::{Watch, WatchEvent};
-use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START, Session, StopSignal};
+use octopii_ssh::internal::{Error, PeerName, RemoteHost, STOPPED_AT_START, Session, StopSignal};
 
 use crate::destination::groups::DestinationGrouper;
 use crate::destination::{Destinations, describe_absent};
-use crate::error::Error;
 use crate::event::{Event, TransferKind, TransferStart, WatchReport};
 use crate::job::SendJob;
 
@@ -53,13 +52,13 @@ async fn watch_hosts(
     let grouper = DestinationGrouper::new(hosts.len());
     let watches = HostWatches { job, hosts, grouper, absent: Cell::new(0), has_started };
     try_join_all((0..hosts.len()).map(|at| watches.serve(at))).await?;
-    Ok(session.first_logins().await?)
+    session.first_logins().await
 }
 
 struct HostWatches<'a> {
     job: SendJob<'a>,
     hosts: &'a [RemoteHost],
-    grouper: DestinationGrouper<(String, Address)>,
+    grouper: DestinationGrouper<(PeerName, Address)>,
     /// Number of logins that have failed before the first watch.
     absent: Cell<usize>,
     has_started: &'a Cell<bool>,
@@ -75,7 +74,7 @@ impl HostWatches<'_> {
             return Ok(());
         };
 
-        let peer = (host.target().to_string(), addr.into());
+        let peer = (host.name(), addr.into());
         let Some(peers) = self.grouper.join(at, 0, peer).await else { return Ok(()) };
         if self.absent.get() > 0 {
             let absent = describe_absent(self.absent.get(), self.hosts.len());
@@ -111,10 +110,10 @@ fn warn_of_unreached(job: SendJob<'_>, hosts: &[RemoteHost]) {
     }
 }
 
-async fn watch_peers(job: SendJob<'_>, peers: &[(String, Address)]) -> Result<(), Error> {
+async fn watch_peers(job: SendJob<'_>, peers: &[(PeerName, Address)]) -> Result<(), Error> {
     let dir = &job.plan.items[0];
     let mut options = dir.options.clone();
-    let with_ip = |(label, address): &(String, Address)| Some((label.clone(), address.ip()?));
+    let with_ip = |(label, address): &(PeerName, Address)| Some((label.clone(), address.ip()?));
     let known: Vec<_> = peers.iter().filter_map(with_ip).collect();
     let start = TransferStart { source: &dir.path, peers: &known, kind: TransferKind::Watch };
     let view = job.observer.on_transfer(start, &mut options);
@@ -128,12 +127,12 @@ async fn watch_peers(job: SendJob<'_>, peers: &[(String, Address)]) -> Result<()
 
 async fn report_events(
     job: SendJob<'_>,
-    peers: &[(String, Address)],
+    peers: &[(PeerName, Address)],
     mut watch: Watch,
 ) -> Result<(), Error> {
     let label = |address: &Address| {
         let known = peers.iter().find(|peer| peer.1 == *address);
-        known.map_or_else(|| address.to_string(), |peer| peer.0.clone())
+        known.map_or_else(|| PeerName::node(address), |peer| peer.0.clone())
     };
     let mut has_started = false;
     let mut interrupted = BTreeSet::new();

@@ -17,6 +17,7 @@ pub use crate::machine::ssh::TICKET_VARIABLE;
 pub use crate::machine::{Machine, Superseded};
 pub use crate::node::TemporaryNode;
 pub use crate::paths::address::HostPath;
+pub use crate::peer_name::PeerName;
 pub use crate::private_dir::private_dir;
 pub use crate::protocol::channel::{BoxedReader, BoxedWriter};
 pub use crate::protocol::message::{

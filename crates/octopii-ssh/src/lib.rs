@@ -21,15 +21,16 @@
 mod delegation;
 mod error;
 mod event;
+mod foreign_messages;
 #[doc(hidden)]
 pub mod internal;
 mod login;
 mod machine;
 mod node;
 mod paths;
+mod peer_name;
 mod private_dir;
 mod protocol;
-mod released_text;
 mod remote;
 mod session;
 mod signals;

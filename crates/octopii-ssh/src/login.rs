@@ -473,7 +473,8 @@ impl LoginManager {
         self.check_time(login, &error).map_err(|failure| FailedLogin { failure, exit: None })?;
         drop(streams);
         let exit = process.end().await;
-        let failure = self.explain_login(login, &exit, &error);
+        let failure =
+            self.explain_login(login, &exit, &error).with_refused_login(exit.is_refused());
         Err(FailedLogin { failure, exit: Some(exit) })
     }
 

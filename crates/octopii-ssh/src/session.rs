@@ -28,6 +28,7 @@ use super::login::authority::{SessionAuthority, node_id};
 use super::login::{LoginManager, SessionPlan};
 use super::machine::real::this_machine;
 use super::node::{self, NodeNetworkConfig, TemporaryNode};
+use super::peer_name::PeerName;
 use super::protocol::message::Request;
 use super::protocol::transport::Transport;
 use super::signals::StopSignal;
@@ -223,8 +224,8 @@ impl Session {
     }
 
     /// Returns the hosts that the node has reached.
-    pub fn peers(&self) -> Vec<(String, Address)> {
-        let peer = |host: &RemoteHost| Some((host.target.to_string(), host.addr()?.into()));
+    pub fn peers(&self) -> Vec<(PeerName, Address)> {
+        let peer = |host: &RemoteHost| Some((host.name(), host.addr()?.into()));
         self.hosts.iter().filter_map(peer).collect()
     }
 

@@ -39,7 +39,7 @@ impl CopyDirection {
 /// Adds the line that would work to an error about the arguments, if there is such a line.
 pub(crate) fn with_suggestion(failure: Failure) -> Failure {
     match suggestion() {
-        Some(suggestion) => Failure::new(failure.kind, format_args!("{failure}; {suggestion}")),
+        Some(suggestion) => Failure::new(failure.kind(), format_args!("{failure}; {suggestion}")),
         None => failure,
     }
 }

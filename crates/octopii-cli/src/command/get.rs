@@ -16,7 +16,7 @@ use octopii::transfer::{
     encode_name,
 };
 use octopii_send::internal::{check_entries, count_concurrent, has_arrived};
-use octopii_ssh::internal::{Session, StopSignal};
+use octopii_ssh::internal::{PeerName, Session, StopSignal};
 use serde_json::json;
 use tokio::io::stdout;
 use tokio::time::timeout;
@@ -89,7 +89,7 @@ impl FetchQueue {
         let typed = || vec![self.todo[0].content.path.clone().unwrap_or_default()];
         for path in delivery.session.as_ref().map_or_else(typed, Session::shared) {
             let Some(mut plan) = self.todo.pop_front() else { break };
-            plan.host().inspect(|host| delivery.peers[0].0 = host.to_string());
+            plan.host().inspect(|host| delivery.peers[0].0 = host.peer_name());
             delivery.restore_login().await?;
             let mut unreadable = Vec::new();
             let found = wildcards::expand(delivery, &mut plan, path, &mut unreadable).await;
@@ -151,7 +151,6 @@ impl FetchQueue {
                         false,
                     );
                     check_entries(fetched.tree.as_deref(), plan.options.strict())
-                        .map_err(Failure::from)
                 }
                 None => fetch_creating(delivery, plan, path).await,
             };
@@ -207,7 +206,7 @@ impl FetchQueue {
         let is_lost = delivery.session.as_ref().and_then(Session::loss).is_some();
         if !self.has_several
             || is_lost
-            || matches!(failure.kind, FailureKind::Unreachable | FailureKind::Stopped)
+            || matches!(failure.kind(), FailureKind::Unreachable | FailureKind::Stopped)
         {
             return Err(failure);
         }
@@ -220,11 +219,11 @@ impl FetchQueue {
 
     /// Prints a failure, or returns it if it is the result of the command.
     fn report(&mut self, output: Output, failure: Failure) -> Result<(), Failure> {
-        if !self.has_several || failure.kind == FailureKind::Stopped {
+        if !self.has_several || failure.kind() == FailureKind::Stopped {
             return Err(failure);
         }
         output.failure(&failure);
-        self.failed.push(failure.kind);
+        self.failed.push(failure.kind());
         Ok(())
     }
 }
@@ -358,7 +357,7 @@ async fn fetch(
         }
         // Its message would promise that another fetch continues the file.
         Err(FetchError::Interrupted { peer, reason }) if *is_piped => {
-            let peer = if delivery.session.is_some() { label } else { peer.to_string() };
+            let peer = if label.is_host() { label.to_string() } else { peer.to_string() };
             return Err(Failure::failed(format!(
                 "standard output is incomplete: {peer} stopped sending ({reason}); discard the \
                  output, and start again"
@@ -378,7 +377,7 @@ async fn fetch(
     }
     warn_if_numbered(&fetched.path);
     printer::fetched(output, &delivery.node, &peers.label(fetched.peer), &fetched, dry_run);
-    check_entries(fetched.tree.as_deref(), plan.options.strict()).map_err(Failure::from)
+    check_entries(fetched.tree.as_deref(), plan.options.strict())
 }
 
 /// Returns whether `destination` is a directory with the `name` of the source, and has no final
@@ -437,7 +436,7 @@ fn report_refusal(
 /// Fetches a directory and its changes. Prints a line for each fetch.
 async fn watch(
     output: Output,
-    peer: &str,
+    peer: &PeerName,
     fetch: Fetch,
     place: &LocalDestination,
     on_first: &dyn Fn(&Path),

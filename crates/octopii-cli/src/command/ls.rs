@@ -3,8 +3,8 @@
 use std::pin::pin;
 
 use octopii::transfer::{Exclude, SharedFile, SharedKind, decode_name, display_path};
-use octopii_ssh::internal::StopSignal;
 use octopii_ssh::internal::paths::WILDCARDS;
+use octopii_ssh::internal::{PeerName, StopSignal};
 use serde_json::json;
 
 use crate::args::{LsArgs, with_suggestion};
@@ -49,7 +49,7 @@ pub(crate) async fn run(cx: &mut CommandContext, args: LsArgs) -> Result<(), Fai
 async fn list_matches(
     output: Output,
     mut search: WildcardSearch<'_>,
-    label: &str,
+    label: &PeerName,
     path: &str,
     follows_links: bool,
 ) -> Result<(), Failure> {

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 
 use crate::args::NodeArgs;
 use crate::command::node::join_token::read_join_token;
-use crate::context::CommandContext;
+use crate::context::{CommandContext, PORT_ANNOUNCEMENT};
 use crate::delivery::printer;
 use crate::exit::Failure;
 use crate::output::{CommandLine, Output};
@@ -72,7 +72,8 @@ pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), F
     cx.nodes.push(node.clone());
     let id = node.node_id();
     let addr = node.local_addr();
-    let line = format!("node {id} listens on {addr}, data in {}", display_path(node.data_dir()));
+    let line =
+        format!("node {id}{PORT_ANNOUNCEMENT}{addr}, data in {}", display_path(node.data_dir()));
     cx.announce(&node, &http, &line, &json!({ "event": "listening", "node": id, "addr": addr }))
         .await?;
     let is_outside = node.consensus_status().is_some_and(|status| status.members.is_empty());

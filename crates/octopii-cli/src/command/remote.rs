@@ -28,7 +28,7 @@ pub(crate) async fn run(
     }
 
     remote::check_version(&args.command_version)
-        .map_err(|error| Failure::from(error).with_code(OTHER_VERSION_EXIT))?;
+        .map_err(|error| error.with_code(OTHER_VERSION_EXIT))?;
 
     if args.probe {
         remote::probe(args.sha256, args.file.as_deref())?;

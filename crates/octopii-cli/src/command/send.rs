@@ -50,7 +50,7 @@ async fn deliver(
 
 fn describe(error: JobError) -> Failure {
     match error {
-        JobError::Failed(error) => error.into(),
+        JobError::Failed(error) => error,
         JobError::Source(status) => status.into(),
         JobError::Pairing(error) => ticket::failure(error),
         JobError::Rollout(rollout) => release::describe(&rollout),

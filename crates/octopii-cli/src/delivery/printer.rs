@@ -11,7 +11,8 @@ use octopii::transfer::{
     TransferPlan, TreeReport, display_path,
 };
 use octopii::{OctopiiNode, Receipt, TransferError};
-use octopii_send::internal::{ByteCounts, is_host, is_skipped};
+use octopii_send::internal::{ByteCounts, is_skipped};
+use octopii_ssh::internal::PeerName;
 use serde_json::{Value, json};
 
 use crate::exit::{Failure, one_line};
@@ -38,7 +39,7 @@ pub(crate) struct ResultPrinter<'a> {
 impl ResultPrinter<'_> {
     pub(crate) fn file(
         &self,
-        peer: &str,
+        peer: &PeerName,
         result: &Result<Receipt, TransferError>,
         tally: ByteCounts,
     ) {
@@ -75,7 +76,7 @@ impl ResultPrinter<'_> {
 
     fn file_object(
         &self,
-        peer: &str,
+        peer: &PeerName,
         result: &Result<Receipt, TransferError>,
         tally: ByteCounts,
         bulk: u64,
@@ -105,7 +106,7 @@ impl ResultPrinter<'_> {
 
     pub(crate) fn directory(
         &self,
-        peer: &str,
+        peer: &PeerName,
         result: Result<&TreeReport, &TransferError>,
         dry_run: bool,
     ) {
@@ -125,7 +126,7 @@ impl ResultPrinter<'_> {
     /// Prints what a transfer would do with a file of `size` bytes.
     pub(crate) fn dry_run_file(
         &self,
-        peer: &str,
+        peer: &PeerName,
         is_needed: &Result<bool, TransferError>,
         size: u64,
     ) {
@@ -139,7 +140,7 @@ impl ResultPrinter<'_> {
         }
     }
 
-    fn error(&self, peer: &str, error: &TransferError, mut object: Value) {
+    fn error(&self, peer: &PeerName, error: &TransferError, mut object: Value) {
         let message = describe(peer, error.clone());
         object["error"] = json!(message);
         object["skipped"] = json!(is_skipped(error));
@@ -160,22 +161,22 @@ impl ResultPrinter<'_> {
         }
     }
 
-    fn report_bulk(&self, peer: &str) -> u64 {
+    fn report_bulk(&self, peer: &PeerName) -> u64 {
         self.connection.map_or(0, |(node, addr)| report_bulk(self.output, node, peer, addr))
     }
 
-    fn subject(&self, peer: &str) -> String {
+    fn subject(&self, peer: &PeerName) -> String {
         if self.has_several {
             format!("{}  {peer}", display_path(self.path))
         } else {
-            peer.to_owned()
+            peer.to_string()
         }
     }
 }
 
 /// Returns the bytes that bulk connections have carried since the previous result of this peer.
 /// With `-v`, prints them.
-fn report_bulk(output: Output, node: &OctopiiNode, peer: &str, addr: SocketAddr) -> u64 {
+fn report_bulk(output: Output, node: &OctopiiNode, peer: &PeerName, addr: SocketAddr) -> u64 {
     let carried = node.monitor().bulk.take(addr);
     if carried > 0 {
         output.detail(format_args!("{peer}  {} moved from QUIC to TCP", bytes(carried)));
@@ -205,7 +206,7 @@ fn same_for(others: u64) -> String {
 pub(crate) fn list_entries(
     output: Output,
     options: &mut TransferPlan,
-    label: impl Fn(SocketAddr) -> String + Clone + Send + Sync + 'static,
+    label: impl Fn(SocketAddr) -> PeerName + Clone + Send + Sync + 'static,
 ) {
     let dry_run = options.dry_run();
     let print = move |addr, path: &Path, (event, action): (&str, &str), size: u64| {
@@ -229,7 +230,13 @@ pub(crate) fn list_entries(
 
 /// Prints that a dry run would send a file of `size` bytes. `None` means that the file is
 /// unchanged.
-fn dry_run_file(output: Output, peer: &str, path: &Path, size: Option<u64>, mut object: Value) {
+fn dry_run_file(
+    output: Output,
+    peer: &PeerName,
+    path: &Path,
+    size: Option<u64>,
+    mut object: Value,
+) {
     let (action, line) = match size {
         Some(size) => ("send", format!("would send {} ({})", display_path(path), bytes(size))),
         None => ("keep", format!("{} is unchanged in content", display_path(path))),
@@ -240,7 +247,7 @@ fn dry_run_file(output: Output, peer: &str, path: &Path, size: Option<u64>, mut 
 }
 
 /// Prints that `--watch` has lost a peer.
-pub(crate) fn interruption(output: Output, peer: &str, error: impl Display + Into<Failure>) {
+pub(crate) fn interruption(output: Output, peer: &PeerName, error: impl Display + Into<Failure>) {
     let error = describe(peer, error);
     output.repeat_failure(format_args!("{peer}  {error}; trying again"));
     output.quiet(false).result(
@@ -249,15 +256,15 @@ pub(crate) fn interruption(output: Output, peer: &str, error: impl Display + Int
     );
 }
 
-fn describe(peer: &str, error: impl Display + Into<Failure>) -> String {
-    if is_host(peer) { error.into().naming(peer).to_string() } else { error.to_string() }
+fn describe(peer: &PeerName, error: impl Display + Into<Failure>) -> String {
+    if peer.is_host() { error.into().naming(peer).to_string() } else { error.to_string() }
 }
 
 /// Prints one transfer of `--watch`. `is_back` is whether it is the first one after an
 /// interruption.
 pub(crate) fn changes(
     output: Output,
-    peer: &str,
+    peer: &PeerName,
     verb: &str,
     report: &TreeReport,
     in_step: bool,
@@ -297,13 +304,13 @@ pub(crate) fn is_unchanged(fetched: &Fetched) -> bool {
 pub(crate) fn fetched(
     output: Output,
     node: &OctopiiNode,
-    label: &str,
+    label: &PeerName,
     fetched: &Fetched,
     dry_run: bool,
 ) {
     let Fetched { path, peer, digest, bytes: size, resumed, duration, tree } = fetched;
     let bulk = report_bulk(output, node, label, *peer);
-    let peer = if is_host(label) { label.to_owned() } else { peer.to_string() };
+    let peer = if label.is_host() { label.clone() } else { PeerName::node(&(*peer).into()) };
     if let Some(report) = tree {
         let mut object = directory_object(&peer, report, dry_run).with_name("path", path);
         object["bulk_tcp_bytes"] = json!(bulk);
@@ -386,7 +393,7 @@ pub(crate) fn received_file(output: Output, chunk: &ReceivedChunk) {
     );
 }
 
-fn failed_entries(output: Output, peer: &str, report: &TreeReport) {
+fn failed_entries(output: Output, peer: &PeerName, report: &TreeReport) {
     // A quiet command prints nothing else, so it has room for all listed failures.
     let most = if output.is_quiet() { usize::MAX } else { MAX_SHOWN };
     let mut shown = 0;
@@ -417,7 +424,7 @@ fn failed_entries(output: Output, peer: &str, report: &TreeReport) {
 }
 
 /// Names the failed entries of a directory on standard error, as far as the report lists them.
-fn name_failed_entries(output: Output, peer: &str, report: &TreeReport) {
+fn name_failed_entries(output: Output, peer: &PeerName, report: &TreeReport) {
     let tolerated = if output.is_strict() { 0 } else { report.omitted };
     let mut unnamed = report.failed - tolerated;
     for (entry, others) in grouped_errors(report) {
@@ -444,7 +451,7 @@ fn counts(report: &TreeReport, mut object: Value) -> Value {
 }
 
 fn directory_line(
-    peer: &str,
+    peer: &PeerName,
     path: &Path,
     verb: &str,
     report: &TreeReport,
@@ -490,7 +497,7 @@ fn size_and_traffic(report: &TreeReport, verb: &str) -> String {
     }
 }
 
-fn directory_object(peer: &str, report: &TreeReport, dry_run: bool) -> Value {
+fn directory_object(peer: &PeerName, report: &TreeReport, dry_run: bool) -> Value {
     let entry = |entry: &FailedEntry| {
         json!({
             "reason": entry.error.reason.to_string(),

@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use octopii::transfer::Source;
-use octopii_send::internal::{self as send, StreamSource};
+use octopii_send::internal::StreamSource;
 use octopii_ssh::internal::command_with_inherited_signals;
 use octopii_ssh::internal::{StopSignal, TICKET_VARIABLE};
 use rustix::fs::{FileType, fstat};
@@ -126,8 +126,8 @@ fn is_stdin_stored() -> bool {
 }
 
 impl StreamSource for StreamProducer {
-    fn open(&self) -> Result<Source, send::Error> {
-        let stream = self.clone().start().map_err(send::Error::failed)?;
+    fn open(&self) -> Result<Source, Failure> {
+        let stream = self.clone().start().map_err(Failure::failed)?;
         Ok(match self {
             Self::Stdin { is_complete: false } => Source::pipe(stream),
             _ => Source::stream(stream),

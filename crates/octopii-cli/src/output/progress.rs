@@ -16,6 +16,7 @@ use indicatif::{
     HumanDuration, MultiProgress, ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle,
 };
 use octopii::transfer::{Phase, Progress, TransferPlan, TreeProgress, display_path};
+use octopii_ssh::internal::PeerName;
 use parking_lot::Mutex;
 
 use self::events::ProgressEventPrinter;
@@ -217,7 +218,7 @@ pub(crate) struct TransferBars {
 
 impl TransferBars {
     /// Creates a bar with a label for each peer.
-    pub(crate) fn new(output: Output, peers: &[(String, SocketAddr)]) -> Self {
+    pub(crate) fn new(output: Output, peers: &[(PeerName, SocketAddr)]) -> Self {
         let all = ProgressBars::new(output);
         let bars: Vec<_> = peers.iter().map(|(label, addr)| (*addr, all.add(label))).collect();
         let is_relayed = output.interactive() && relay::get().is_some();
@@ -235,7 +236,7 @@ impl TransferBars {
         mut self,
         output: Output,
         source: &Path,
-        peers: &[(String, SocketAddr)],
+        peers: &[(PeerName, SocketAddr)],
     ) -> Self {
         self.events = output
             .has_progress_events

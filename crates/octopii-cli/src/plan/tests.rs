@@ -46,7 +46,10 @@ impl SourceFixture {
 
 fn assert_fails<C>(plan: Result<Plan<C>, Failure>, kind: FailureKind, words: &str) {
     let Err(failure) = plan else { panic!("no error with {words:?}") };
-    assert!(failure.kind == kind && failure.to_string().contains(words), "{words:?}: {failure:?}");
+    assert!(
+        failure.kind() == kind && failure.to_string().contains(words),
+        "{words:?}: {failure:?}"
+    );
 }
 
 fn describe(route: &Route) -> String {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use octopii::raft::Member;
 use octopii::{Address, Client};
-use octopii_ssh::internal::StopSignal;
+use octopii_ssh::internal::{PeerName, StopSignal};
 
 use crate::context::CommandContext;
 use crate::delivery::{Delivery, Route};
@@ -68,7 +68,7 @@ async fn hidden_members<'a>(client: &Client, cluster: &'a ClusterStatus) -> Vec<
 
 /// Gives the `hidden` members among the `peers` the addresses that lead to them through the node of
 /// the client.
-async fn reach(client: &Client, hidden: &[&Member], peers: &mut [(String, Address)]) {
+async fn reach(client: &Client, hidden: &[&Member], peers: &mut [(PeerName, Address)]) {
     client.prefer_quorum().await;
     let reaching = peers.iter_mut().map(async |(_, address)| {
         let Some(member) = hidden.iter().find(|member| member.addr == *address) else { return };

@@ -286,7 +286,7 @@ impl From<ssh::Error> for Error {
             ErrorKind::Stopped => ExitCode::INTERRUPTED,
             ErrorKind::Unreachable => ExitCode::UNREACHABLE,
             ErrorKind::TimedOut => ExitCode::TIMEOUT,
-            ErrorKind::Usage | ErrorKind::Failed => ExitCode::PROTOCOL,
+            _ => ExitCode::PROTOCOL,
         };
         Self::new(code, error.to_string())
     }

@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use octopii::TransferError;
 use octopii::transfer::FailureCode;
+use octopii_ssh::internal::PeerName;
 
 use crate::event::TransferKind;
 use crate::item::ItemReceivers;
@@ -39,7 +40,7 @@ pub(super) fn select(plan: SendPlan<'_>, start: usize) -> Range<usize> {
 pub(super) async fn send(
     job: SendJob<'_>,
     items: Range<usize>,
-    peer: &(String, SocketAddr),
+    peer: &(PeerName, SocketAddr),
     on_outcome: &dyn Fn(usize, PeerOutcome),
 ) {
     let to = ItemReceivers { peers: std::slice::from_ref(peer), kind: TransferKind::SmallFile };

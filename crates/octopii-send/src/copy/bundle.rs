@@ -12,6 +12,7 @@ use octopii::TransferError;
 use octopii::internal::Bundle;
 use octopii::internal::is_own_name;
 use octopii::transfer::{FailureCode, Receipt, Source};
+use octopii_ssh::internal::PeerName;
 
 use crate::event::{Event, TransferKind, TransferStart};
 use crate::job::SendJob;
@@ -72,14 +73,14 @@ impl SmallFileBundler {
         &mut self,
         job: SendJob<'_>,
         items: Range<usize>,
-        peer: &(String, SocketAddr),
+        peer: &(PeerName, SocketAddr),
     ) -> Vec<(usize, Receipt)> {
         self.next_item = items.end;
         let files = &job.plan.items[items.clone()];
         let (bundle, whole) = match transfer(job, files, peer).await {
             Ok(sent) => sent,
             Err(error) => {
-                tracing::debug!(peer = peer.0, "a bundle has failed: {error}");
+                tracing::debug!(peer = peer.0.as_str(), "a bundle has failed: {error}");
                 if let TransferError::Refused { refusal, .. } = error {
                     self.is_supported = refusal.code != FailureCode::UnknownPurpose;
                 }
@@ -123,7 +124,7 @@ fn name_of(item: &SendItem) -> &OsStr {
 async fn transfer(
     job: SendJob<'_>,
     items: &[SendItem],
-    peer: &(String, SocketAddr),
+    peer: &(PeerName, SocketAddr),
 ) -> Result<(Bundle, Receipt), TransferError> {
     let dir = Path::new(".").join(items[0].path.with_file_name(""));
     let names = items.iter().map(|item| name_of(item).to_owned());

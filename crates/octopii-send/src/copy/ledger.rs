@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use octopii_ssh::internal::{Error, ErrorKind, PeerName};
+
 use super::outcome_queue::OutputPosition;
 use super::versions::SentVersions;
-use crate::error::{Error, ErrorKind};
 use crate::event::Event;
 use crate::job::SendJob;
 use crate::outcome::PeerAnswer;
@@ -44,11 +45,11 @@ struct DestinationAccount {
 impl<'a> OutcomeLedger<'a> {
     pub(super) fn new(
         job: SendJob<'a>,
-        labels: Vec<String>,
+        labels: Vec<PeerName>,
         resumption: SourceHostResumption<'a>,
     ) -> Self {
-        let account = |label: String| {
-            let is_served = resumption.served.contains(&label);
+        let account = |label: PeerName| {
+            let is_served = resumption.served.contains(&label.to_string());
             let earlier = if is_served { &resumption.finished[..] } else { &[] };
             DestinationAccount {
                 result: DestinationResult::after(label, earlier),
@@ -229,7 +230,7 @@ impl<'a> OutcomeLedger<'a> {
             account.is_behind |= result.is_partial && account.failed_items.contains(&item);
         }
         let served = self.present().filter(|account| !account.is_behind);
-        let served = served.map(|account| account.result.label.clone()).collect();
+        let served = served.map(|account| account.result.label.to_string()).collect();
         self.resumption.report_result(item, result, served);
     }
 

@@ -1,8 +1,8 @@
 //! The results of all items, and with them that of the job.
 
 use octopii::transfer::{Digest, TransferId};
+use octopii_ssh::internal::{Error, ErrorKind, PeerName};
 
-use crate::error::{Error, ErrorKind};
 use crate::plan::SendPlan;
 
 /// The results of a job that has ended.
@@ -38,10 +38,10 @@ pub struct ItemResult {
 }
 
 /// Result of sending all items to one destination.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct DestinationResult {
     /// Its name in the output.
-    pub label: String,
+    pub label: PeerName,
     /// Whether the first login has failed.
     pub is_absent: bool,
     /// Number of items without a failure. Includes the skipped and the unchanged ones.
@@ -97,8 +97,9 @@ impl ItemResult {
 
 impl DestinationResult {
     /// Begins with the `earlier` items, for a destination that has each one which any other has.
-    pub(crate) fn after(label: String, earlier: &[ItemResult]) -> Self {
-        let mut result = Self { label, ..Self::default() };
+    pub(crate) fn after(label: PeerName, earlier: &[ItemResult]) -> Self {
+        let mut result =
+            Self { label, is_absent: false, good: 0, skipped: 0, unchanged: 0, failed: 0 };
         for item in earlier {
             if item.is_partial {
                 result.good += 1;

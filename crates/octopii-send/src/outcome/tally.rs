@@ -2,8 +2,8 @@
 
 use octopii::TransferError;
 use octopii::transfer::{Digest, TransferId};
+use octopii_ssh::internal::{Error, ErrorKind, PeerName};
 
-use crate::error::{Error, ErrorKind};
 use crate::outcome::summary::ItemResult;
 use crate::outcome::{EntryFailures, PeerAnswer, has_arrived, is_skipped};
 use crate::plan::SendItem;
@@ -30,7 +30,7 @@ pub(crate) struct ItemTally {
 
 impl ItemTally {
     /// Adds the answer of the peer with this name.
-    pub(crate) fn add(&mut self, peer: &str, answer: &PeerAnswer) {
+    pub(crate) fn add(&mut self, peer: &PeerName, answer: &PeerAnswer) {
         self.answers += 1;
         match answer {
             PeerAnswer::File(Ok(receipt)) => self.digest = Some(receipt.digest),
@@ -52,7 +52,7 @@ impl ItemTally {
         }
     }
 
-    fn add_error(&mut self, peer: &str, error: &TransferError) {
+    fn add_error(&mut self, peer: &PeerName, error: &TransferError) {
         if is_skipped(error) {
             self.skipped += 1;
             return;

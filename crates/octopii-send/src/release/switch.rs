@@ -10,12 +10,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use octopii::internal::direct::Sender;
 use octopii::{Code, Status};
-use octopii_ssh::internal::{MustFinish, StopSignal};
+use octopii_ssh::internal::{Error, ErrorKind, MustFinish, StopSignal};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::PreparedHost;
-use crate::error::{Error, ErrorKind, FailedRollout, JobError};
+use crate::error::{FailedRollout, JobError};
 use crate::event::{Event, ReleaseEvent};
 use crate::job::SendJob;
 use crate::plan::ReleaseOptions;
@@ -109,7 +109,7 @@ impl<'a> HostRollout<'a> {
         // Half a restart is worse than a whole one. A signal does not prevent a rollback either,
         // because that would leave a broken version in service.
         self.progress.send_modify(|progress| progress.is_stopped = true);
-        *stop = StopSignal::listen_except_hangup()?;
+        *stop = StopSignal::listen_except_hangup().map_err(Error::from)?;
         self.job.emit(Event::Warning(
             "waiting for the commands that are already running on the hosts; send a second \
              signal, such as Ctrl-C, to stop waiting",
@@ -369,7 +369,7 @@ impl<'a> HostRollout<'a> {
         for (host, outcome) in self.hosts.iter().zip(outcomes) {
             let has_kept_it = *outcome == SwitchOutcome::Waiting && host.has_switched_before();
             if *outcome == SwitchOutcome::NotRolledBack || has_kept_it {
-                not_rolled_back.push(host.label.clone());
+                not_rolled_back.push(host.label.to_string());
             }
         }
 

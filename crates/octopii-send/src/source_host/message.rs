@@ -5,10 +5,9 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use octopii::transfer::{Digest, Exclude};
-use octopii_ssh::internal::PortableExclude;
+use octopii_ssh::internal::{Error, ErrorKind, PortableExclude};
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Error, ErrorKind};
 use crate::outcome::summary::ItemResult;
 use crate::plan::{SendItem, SendItemKind};
 
@@ -124,7 +123,7 @@ pub struct WireItemResult {
     fault: Option<WireFailure>,
 }
 
-/// An [`Error`], or the failure of the source host's command with its exit code.
+/// An [`Error`] of the source host. The command trusts neither its code nor its text.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct WireFailure {
     code: u8,
@@ -182,23 +181,16 @@ impl From<WireItemResult> for ItemResult {
     }
 }
 
-impl WireFailure {
-    /// Returns the failure with this exit code.
-    pub fn new(code: u8, message: String) -> Self {
-        Self { code, message }
-    }
-}
-
 impl From<&Error> for WireFailure {
     fn from(failure: &Error) -> Self {
-        Self::new(failure.kind() as u8, failure.to_string())
+        Self { code: failure.exit_code(), message: failure.to_string() }
     }
 }
 
 impl From<WireFailure> for Error {
     fn from(fault: WireFailure) -> Self {
         let kinds = [ErrorKind::Usage, ErrorKind::Unknown, ErrorKind::Unreachable];
-        let kind = kinds.into_iter().find(|kind| *kind as u8 == fault.code);
+        let kind = kinds.into_iter().find(|kind| kind.exit_code() == fault.code);
         Self::new(kind.unwrap_or(ErrorKind::Failed), fault.message)
     }
 }

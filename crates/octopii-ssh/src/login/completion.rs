@@ -14,13 +14,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use crate::event::EventCallback;
+use crate::foreign_messages::{is_closed_connection, is_refused_login, is_unreached_host};
 use crate::machine::login::{
     LoginCommand, LoginOptions, LoginProgram, LoginStreams, QuestionRoute, SshHostConfig,
 };
 use crate::machine::ssh::SshCommand;
 use crate::paths::address::HostPath;
 use crate::protocol::message::MARKER;
-use crate::released_text::{is_closed_connection, is_refused_login, is_unreached_host};
 
 /// The user's shell is blocked meanwhile. This limit permits a login over a satellite.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,9 +10,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::event::EventCallback;
+use crate::foreign_messages;
 use crate::protocol::channel::{BoxedReader, BoxedWriter};
 use crate::protocol::message::OTHER_VERSION_EXIT;
-use crate::released_text;
 
 /// Logs in to hosts.
 pub trait LoginProgram: Send + Sync {
@@ -173,15 +173,20 @@ impl LoginExit {
         matches!(self.code(), None | Some(255))
     }
 
+    /// Returns whether the server has refused the user, or the user the server.
+    pub(crate) fn is_refused(&self) -> bool {
+        foreign_messages::is_refused_login(&self.messages)
+    }
+
     /// Returns whether the program may have failed because it has no shell for the line.
     pub(crate) fn may_lack_shell(&self) -> bool {
-        matches!(self.code(), Some(126 | 127)) || released_text::is_not_started(&self.messages)
+        matches!(self.code(), Some(126 | 127)) || foreign_messages::is_not_started(&self.messages)
     }
 
     /// Returns whether the program has started an Octopii of another version.
     pub(crate) fn has_other_version(&self) -> bool {
         self.code() == Some(OTHER_VERSION_EXIT.into())
-            || released_text::is_refused_version(&self.messages)
+            || foreign_messages::is_refused_version(&self.messages)
     }
 
     /// Returns the messages of the program. Without any, returns its exit status or else `error`.

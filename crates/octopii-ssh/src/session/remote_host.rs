@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use crate::error::Error;
 use crate::paths::address::HostPath;
+use crate::peer_name::PeerName;
 
 /// The logins to one host. Clones are handles to the same host.
 ///
@@ -56,6 +57,11 @@ impl RemoteHost {
     /// Returns the host with its path.
     pub fn target(&self) -> &HostPath {
         &self.target
+    }
+
+    /// Returns the name of the host in the output.
+    pub fn name(&self) -> PeerName {
+        self.target.peer_name()
     }
 
     /// Returns the address under which the node knows the host, once it has reached it.

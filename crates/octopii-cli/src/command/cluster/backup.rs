@@ -120,20 +120,20 @@ impl BackupJob<'_> {
 
     /// Like [`copy`], but begins again if the node breaks off. The client then prefers another one.
     async fn copy_to_file(&self, file: &mut File) -> Result<BackupSummary, Failure> {
-        let mut causes = Vec::new();
+        let mut retries = 0;
         loop {
             let failure = match copy(self.begin().await?, file).await {
-                Err(failure) if failure.kind == FailureKind::Unreachable => failure,
+                Err(failure) if failure.kind() == FailureKind::Unreachable => failure,
                 copied => return copied,
             };
-            if causes.len() == MAX_RETRIES || causes.contains(&failure.to_string()) {
+            if retries == MAX_RETRIES {
                 return Err(failure);
             }
             tracing::warn!(
                 target: ADVICE,
                 "restarting the backup from the beginning, because this attempt failed: {failure}"
             );
-            causes.push(failure.to_string());
+            retries += 1;
             file.set_len(0).and_then(|()| file.rewind()).map_err(unwritable)?;
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii::rpc::{ECHO, RpcClient};
-use octopii_ssh::internal::measure;
+use octopii_ssh::internal::{PeerName, measure};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -51,7 +51,7 @@ pub(super) async fn show(
     let calls: Vec<_> = peers.iter().copied().map(call).collect();
     let bars = TransferBars::new(
         demo.output,
-        &Vec::from_iter(peers.iter().map(|addr| (addr.to_string(), *addr))),
+        &Vec::from_iter(peers.iter().map(|&addr| (PeerName::node(&addr.into()), addr))),
     );
     let results = demo.node.transfer_to_all(&file, peers).on_progress(bars.callback()).await;
     bars.clear();

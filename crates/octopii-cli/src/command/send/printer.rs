@@ -10,6 +10,7 @@ use octopii_send::internal::{
     Event, Observer, PeerAnswer, PeerOutcome, ProgressFn, ProgressView, RelayedLine, SendItem,
     TransferKind, TransferStart, WatchReport,
 };
+use octopii_ssh::internal::PeerName;
 use serde_json::json;
 
 use super::release::ReleasePrinter;
@@ -55,7 +56,7 @@ impl<'a> EventPrinter<'a> {
     }
 
     /// Prints the outcome at one of the `peers`.
-    fn print_outcome(&self, item: &SendItem, peer: &str, peers: usize, outcome: &PeerOutcome) {
+    fn print_outcome(&self, item: &SendItem, peer: &PeerName, peers: usize, outcome: &PeerOutcome) {
         let printer = ResultPrinter {
             output: self.output,
             connection: self.node.zip(outcome.addr),
@@ -79,11 +80,11 @@ impl<'a> EventPrinter<'a> {
         printer::changes(self.output, peer, "sent", report, is_in_sync, is_back);
     }
 
-    fn list_entries(&self, peers: &[(String, SocketAddr)], options: &mut TransferPlan) {
+    fn list_entries(&self, peers: &[(PeerName, SocketAddr)], options: &mut TransferPlan) {
         let peers = peers.to_vec();
         let label = move |addr| {
             let found = peers.iter().find(|peer| peer.1 == addr);
-            found.map_or_else(|| addr.to_string(), |peer| peer.0.clone())
+            found.map_or_else(|| PeerName::node(&addr.into()), |peer| peer.0.clone())
         };
         printer::list_entries(self.output, options, label);
     }
@@ -105,7 +106,7 @@ impl Observer for EventPrinter<'_> {
             )),
             Event::Warning(warning) => tracing::warn!(target: ADVICE, "{warning}"),
             Event::Summary(results) => summary::print(output, results),
-            Event::MachineFailed(error) => output.failure(&error.clone().into()),
+            Event::MachineFailed(error) => output.failure(error),
             Event::WatchSent(changes) => self.print_changes(changes),
             Event::WatchInterrupted { peer, error } => {
                 printer::interruption(output, peer, error.clone());
@@ -114,7 +115,9 @@ impl Observer for EventPrinter<'_> {
                 format_args!("not watched: {}; waiting for the directory", one_line(error)),
                 &json!({ "event": "unwatched", "error": error }),
             ),
-            Event::Release { peer, event } => self.releases.borrow_mut().print(peer, event),
+            Event::Release { peer, event } => {
+                self.releases.borrow_mut().print(peer.as_str(), event);
+            }
             Event::Relayed(RelayedLine::Result(line)) => output.repeat(line),
             Event::Relayed(RelayedLine::Failure(text)) => output.name_failure(text),
             Event::RelayedBars(states) => self.mirrored.borrow_mut().show(states),

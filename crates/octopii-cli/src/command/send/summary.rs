@@ -1,10 +1,11 @@
 //! Prints the summary of `octopii send`.
 
 use octopii::transfer::display_path;
-use octopii_send::internal::{DestinationResult, ErrorKind, ItemResult, Summary};
+use octopii_send::internal::{DestinationResult, ItemResult, Summary};
 use serde_json::{Value, json};
 
 use crate::delivery::printer::also;
+use crate::exit::FailureKind;
 use crate::output::{Output, WithFileName, counted};
 
 /// Prints the summary of several items. The result of a single item says everything.
@@ -23,7 +24,7 @@ fn name_failures(output: Output, Summary { plan, results, .. }: Summary<'_>) {
     }
     for (item, result) in plan.items.iter().zip(results) {
         if let Some(failure) =
-            result.failure.as_ref().filter(|failure| failure.kind() != ErrorKind::Stopped)
+            result.failure.as_ref().filter(|failure| failure.kind() != FailureKind::Stopped)
         {
             output.name_failure(format_args!("{}: {failure}", display_path(&item.path)));
         }

@@ -53,7 +53,7 @@ pub(super) fn local_items(
                 SendItemKind::Unusable(why.to_string())
             }
             Err(why) if paths.len() > 1 => {
-                return Err(Failure::new(why.kind, format_args!("{why}. Nothing was sent")));
+                return Err(Failure::new(why.kind(), format_args!("{why}. Nothing was sent")));
             }
             kind => kind?,
         };

@@ -71,7 +71,7 @@ fn is_match(typed: &Path, path: &Path) -> bool {
 
 /// Returns the path that this machine opens.
 pub(super) fn locate(typed: &Path) -> Result<PathBuf, Failure> {
-    Ok(expand_home(typed.as_os_str())?)
+    expand_home(typed.as_os_str())
 }
 
 fn exists(typed: &Path) -> bool {

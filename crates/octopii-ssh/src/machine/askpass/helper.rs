@@ -22,7 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::{HELPER, SOCKET, USERS_PROGRAM, open_terminal};
-use crate::released_text::asks_yes_or_no;
+use crate::foreign_messages::asks_yes_or_no;
 
 /// Interval at which the terminal is read. macOS cannot wait for `/dev/tty`.
 const READ_INTERVAL: Duration = Duration::from_millis(20);

@@ -9,10 +9,10 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::ChildStderr;
 
 use crate::event::{Event, EventCallback, QuestionGuard};
+use crate::foreign_messages;
 use crate::machine::login::DropEvidence;
 use crate::paths::advice::ADVICE;
 use crate::protocol::message::{REMOTE_OUTPUT, REMOVED, WARNING};
-use crate::released_text;
 
 /// Maximum number and length of the kept lines.
 const MAX_LINES: usize = 40;
@@ -72,7 +72,7 @@ impl SshMessages {
         let last = lines.iter().skip(lines.len().saturating_sub(LINES_IN_ERROR));
         let mut shown: Vec<_> = last.map(String::as_str).collect();
         // That line would be the command that removes the known key.
-        if let Some(alarm) = lines.iter().find(|line| released_text::is_changed_host_key(line)) {
+        if let Some(alarm) = lines.iter().find(|line| foreign_messages::is_changed_host_key(line)) {
             shown[0] = alarm.trim_matches(['@', ' ']);
         }
         shown.join(" / ")
@@ -81,18 +81,19 @@ impl SshMessages {
     /// Returns whether the server has closed the connection, without a refusal.
     pub(super) fn end_with_closure(&self) -> bool {
         let last = self.last_lines();
-        released_text::is_closed_connection(&last) && !released_text::is_refused_login(&last)
+        foreign_messages::is_closed_connection(&last) && !foreign_messages::is_refused_login(&last)
     }
 
     /// Returns what the messages of a failed login say about a drop. A quiet ssh names no cause of
     /// any failure.
     pub(super) fn drop_evidence(&self, is_quiet: bool) -> DropEvidence {
         let lines = &self.state.lock().lines;
-        if lines.iter().any(|line| released_text::is_refused_login(line)) {
+        if lines.iter().any(|line| foreign_messages::is_refused_login(line)) {
             DropEvidence::None
-        } else if lines.iter().any(|line| released_text::is_dropped_connection(line)) {
+        } else if lines.iter().any(|line| foreign_messages::is_dropped_connection(line)) {
             DropEvidence::Stated
-        } else if !is_quiet && lines.iter().all(|line| released_text::is_closed_connection(line)) {
+        } else if !is_quiet && lines.iter().all(|line| foreign_messages::is_closed_connection(line))
+        {
             DropEvidence::NoOtherCause
         } else {
             DropEvidence::None
@@ -147,7 +148,7 @@ impl SshMessages {
         if state.lines.len() == MAX_LINES {
             state.lines.pop_front();
         }
-        let is_noise = line.is_empty() || released_text::is_new_host_key(&line);
+        let is_noise = line.is_empty() || foreign_messages::is_new_host_key(&line);
         if !is_noise && state.lines.back() != Some(&line) {
             state.lines.push_back(line);
         }

@@ -63,7 +63,7 @@ async fn answer(
     let closed = async move { drop(reader.read_u8().await) }.shared();
     let stop = StopSignal(Box::pin(closed.clone()));
     let outcome = send(runtime, delegation, order, stop, &reports).await;
-    let failure = outcome.err().map(|failure| WireFailure::new(failure.code, failure.to_string()));
+    let failure = outcome.as_ref().err().map(WireFailure::from);
     reports.push(SourceHostReport::Done(failure));
     closed.await;
     Ok(())

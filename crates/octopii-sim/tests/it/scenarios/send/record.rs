@@ -109,7 +109,7 @@ impl Observer for Recorder {
             Event::Outcome { item, peer, outcome, .. } => {
                 let name = item.path.file_name().unwrap();
                 tracing::info!("{now:.2?}: {peer} {name:?}: {:?}", outcome.answer.error());
-                self.update(peer, |it| it.finished = Some(now));
+                self.update(peer.as_str(), |it| it.finished = Some(now));
             }
             Event::Summary(_) if self.sender < self.record().latest_sender => {}
             Event::Summary(summary) => {
@@ -124,7 +124,7 @@ impl Observer for Recorder {
             Event::Release { peer, event } => {
                 tracing::info!("{now:.2?}: {peer}: {event:?}");
                 let is_current = matches!(event, ReleaseEvent::Current { .. });
-                self.update(peer, |it| it.is_current = is_current);
+                self.update(peer.as_str(), |it| it.is_current = is_current);
             }
             Event::WatchInterrupted { peer, error } => tracing::info!("{now:.2?}: {peer}: {error}"),
             _ => {}

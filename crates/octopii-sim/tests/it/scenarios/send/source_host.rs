@@ -9,13 +9,13 @@ use futures_util::FutureExt;
 use octopii::OctopiiRuntime;
 use octopii::transfer::TransferPlan;
 use octopii_send::internal::{
-    DelegatedPlan, Destinations, Error, SendFromJob, SendItem, SendJob, SendMode, SendPlan,
-    SourceHost, SourceHostInstruction, SourceHostReport, SourceHostResumption, SourcePlanner,
-    UserScreen, WireFailure,
+    DelegatedPlan, Destinations, SendFromJob, SendItem, SendJob, SendMode, SendPlan, SourceHost,
+    SourceHostInstruction, SourceHostReport, SourceHostResumption, SourcePlanner, UserScreen,
+    WireFailure,
 };
 use octopii_ssh::internal::{
-    Delegation, HostPath, LoginBroker, Permit, Permits, ReceivePermissions, Session, SessionPlan,
-    StopSignal, Task, read_value, write_value,
+    Delegation, Error, HostPath, LoginBroker, Permit, Permits, ReceivePermissions, Session,
+    SessionPlan, StopSignal, Task, read_value, write_value,
 };
 use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::sync::mpsc;
@@ -103,7 +103,8 @@ pub(super) async fn serve(
         let job = SendJob { node: session.node(), plan, observer: recorder };
         let result = job.run(Destinations::Hosts(&session), &mut stop, resumption).await;
         session.close().await;
-        let failure = result.err().map(|error| WireFailure::new(1, format!("{error:?}")));
+        let failure =
+            result.err().map(|error| WireFailure::from(&Error::failed(format!("{error:?}"))));
         report(SourceHostReport::Done(failure));
     };
     tokio::join!(reporting, sending, closed);

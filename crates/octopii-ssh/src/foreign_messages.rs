@@ -1,5 +1,5 @@
-//! Recognizes sentences of ssh, of shells and of Octopii 0.1, which have no code. No other module
-//! reads their messages.
+//! Recognizes the messages of other programs: OpenSSH, shells, and whatever `--rsync-path` starts.
+//! Their exit codes do not tell the causes apart. No other module reads their messages.
 
 /// Returns whether Octopii 0.1 has refused to be a remote side. It expects a number in the place of
 /// the version, and exits as after any mistake in its arguments.
