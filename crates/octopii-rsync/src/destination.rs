@@ -53,6 +53,7 @@ use super::layers::DestinationLayers;
 use super::links;
 use super::options::Options;
 use super::selection::scope::TransferScope;
+use crate::error::describe;
 
 /// The `meta` of a transfer that precedes the copy, and stores nothing. See [`TransferPass`].
 pub(super) const FIRST_PASS: &[u8] = b"prelude";
@@ -174,7 +175,10 @@ impl Destination {
         if let Some(dir) = &options.backup_dir
             && let Err(e) = links::resolve(options, &real.join(dir))
         {
-            return Err(Refusal::rejected(format!("cannot use the --backup-dir: {e}")));
+            return Err(Refusal::rejected(format!(
+                "cannot use the --backup-dir: {}",
+                describe(&e)
+            )));
         }
         self.snapshots.get_or_init(|| {
             self.notices.iter().for_each(|line| self.warn(line.clone()));
@@ -198,7 +202,7 @@ impl Destination {
     /// Creates the directory, except in a dry run. The `is_first` attempt reports that.
     fn create(&self, is_first: bool) -> Result<CreatedPaths, Refusal> {
         let options = self.options();
-        let rejected = |e| self.refusal(FailureCode::Rejected, e);
+        let rejected = |e| self.refusal(FailureCode::Rejected, describe(&e));
         let dir = std::path::absolute(&self.dir).map_err(rejected)?;
         let missing: Vec<_> = dir.ancestors().take_while(|dir| is_missing(dir)).collect();
         let above = dir.ancestors().nth(missing.len()).unwrap_or(&dir);
@@ -213,7 +217,7 @@ impl Destination {
                 return Err(self.refusal(FailureCode::Io, why));
             }
             for dir in missing.iter().rev() {
-                create_dir_synced(dir).map_err(|e| self.refusal(FailureCode::Io, e))?;
+                create_dir_synced(dir).map_err(|e| self.refusal(FailureCode::Io, describe(&e)))?;
             }
         }
 
@@ -447,7 +451,8 @@ impl ReceiveRules for Destination {
             Err(e) => {
                 let path = display_path(path);
                 (self.report)(Change::Error(format!(
-                    "{path} was not deleted, because the filter rules for it cannot be read: {e}"
+                    "{path} was not deleted, because the filter rules for it cannot be read: {}",
+                    describe(&e)
                 )));
                 return true;
             }

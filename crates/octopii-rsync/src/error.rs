@@ -1,5 +1,7 @@
 //! The errors of a run, with rsync's exit codes.
 
+use std::io;
+
 use serde::{Deserialize, Serialize};
 
 /// An exit code. That of a host can be any number.
@@ -69,5 +71,18 @@ impl From<(ExitCode, String)> for Error {
 impl From<Error> for (ExitCode, String) {
     fn from(error: Error) -> Self {
         (error.code, error.message)
+    }
+}
+
+/// Describes an error of the system as rsync does: `Permission denied (13)`.
+pub(super) fn describe(error: &io::Error) -> String {
+    with_errno(&error.to_string(), error.raw_os_error())
+}
+
+/// Writes the `errno` in a message as rsync does, in place of the standard library's form.
+pub(super) fn with_errno(message: &str, errno: Option<i32>) -> String {
+    match errno {
+        Some(errno) => message.replace(&format!("(os error {errno})"), &format!("({errno})")),
+        None => message.to_owned(),
     }
 }

@@ -21,7 +21,6 @@ mod layers;
 mod links;
 mod names;
 mod options;
-mod released_text;
 mod roles;
 mod selection;
 mod source;

@@ -11,7 +11,7 @@ use octopii_transport::{AcceptorTaken, ConnectError, StreamError};
 use rustix::io::Errno;
 
 use crate::TreeReport;
-use crate::released_text::{CHECK_SUPPORT, GIVE_ACCESS, is_refused_by_disk};
+use crate::cause::Cause;
 
 /// Error of [`Transfer::start`](crate::Transfer::start).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -107,8 +107,8 @@ pub enum TransferError {
         refusal: Refusal,
     },
     /// The receiver has too little free disk space.
-    #[error("the receiver has too little disk space: {0}")]
-    StorageFull(String),
+    #[error("the receiver has too little disk space: {}", .0.message)]
+    StorageFull(Refusal),
     /// The received content differs from the content that the sender hashed. The receiver has
     /// discarded it.
     #[error(
@@ -238,10 +238,15 @@ impl TransferError {
         Self::Unacceptable(Refusal::new(code, message))
     }
 
+    /// Creates the error of a receiver that foresees a full disk.
+    pub(crate) fn storage_full(message: impl Into<String>) -> Self {
+        Self::StorageFull(Refusal::new(FailureCode::StorageFull, message))
+    }
+
     /// Converts the reason that a receiver gave. `accepted` is whether it had accepted the offer.
     pub(crate) fn from_peer(peer: SocketAddr, refusal: Refusal, accepted: bool) -> Self {
         match refusal.code {
-            FailureCode::StorageFull => Self::StorageFull(refusal.message),
+            FailureCode::StorageFull => Self::StorageFull(refusal),
             FailureCode::DigestMismatch => Self::DigestMismatch(refusal.message),
             _ if accepted => Self::PeerFailed { peer, refusal },
             _ => Self::Refused { peer, refusal },
@@ -252,14 +257,11 @@ impl TransferError {
     /// node.
     pub(crate) fn to_peer(&self) -> Refusal {
         match self {
-            Self::Unacceptable(refusal) => refusal.clone(),
-            Self::StorageFull(message) => Refusal::new(FailureCode::StorageFull, message.clone()),
+            Self::Unacceptable(refusal) | Self::StorageFull(refusal) => refusal.clone(),
             Self::DigestMismatch(message) => {
                 Refusal::new(FailureCode::DigestMismatch, message.clone())
             }
-            Self::Store { doing, error, .. } => {
-                Refusal::new(FailureCode::Io, failed_at_receiver(doing, error))
-            }
+            Self::Store { doing, error, .. } => Refusal::of_disk(FailureCode::Io, doing, error),
             Self::Stalled { idle } => Refusal::new(
                 FailureCode::Stalled,
                 format!("nothing arrived for {idle:?}; send it again"),
@@ -281,9 +283,11 @@ impl TransferError {
     pub(crate) fn store(doing: &'static str, path: impl Into<PathBuf>, error: io::Error) -> Self {
         use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
         match error.kind() {
-            StorageFull | QuotaExceeded => Self::StorageFull(failed_at_receiver(doing, &error)),
+            StorageFull | QuotaExceeded => {
+                Self::StorageFull(Refusal::of_disk(FailureCode::StorageFull, doing, &error))
+            }
             FileTooLarge => {
-                Self::unacceptable(FailureCode::TooLarge, failed_at_receiver(doing, &error))
+                Self::Unacceptable(Refusal::of_disk(FailureCode::TooLarge, doing, &error))
             }
             _ => Self::Store { doing, path: path.into(), error: Arc::new(error) },
         }
@@ -306,9 +310,11 @@ pub(crate) fn failed_at_receiver(doing: &str, error: &io::Error) -> String {
         Kind::FileTooLarge => {
             "raise the limit there (`ulimit -f`), split the file, or use another file system"
         }
-        Kind::PermissionDenied => GIVE_ACCESS,
+        Kind::PermissionDenied => "give the receiver's user access",
         Kind::IsADirectory => "move that directory away, or use another name",
-        Kind::InvalidFilename | Kind::InvalidInput | Kind::Unsupported => CHECK_SUPPORT,
+        Kind::InvalidFilename | Kind::InvalidInput | Kind::Unsupported => {
+            "check what its file system allows"
+        }
         Kind::ReadOnlyFilesystem => "receive it on another file system",
         _ if Errno::from_io_error(error) == Some(Errno::MFILE) => "raise `ulimit -n` there",
         _ => "check the destination there",
@@ -464,24 +470,34 @@ pub struct Refusal {
     /// Cause and remedy, for people. The sender of the message truncates it to 1,024 bytes. The
     /// other side replaces control characters.
     pub message: String,
+    pub(crate) cause: Cause,
 }
 
 impl Refusal {
     /// Creates a refusal.
     pub fn new(code: FailureCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), cause: Cause::default() }
     }
 
     /// Creates a refusal with [`FailureCode::Rejected`], the usual code of a policy.
     pub fn rejected(message: impl Into<String>) -> Self {
         Self::new(FailureCode::Rejected, message)
     }
+
+    /// Returns the number of the error of the receiver's operating system, if there was one.
+    pub fn os_error(&self) -> Option<i32> {
+        self.cause.os_error
+    }
+
+    fn of_disk(code: FailureCode, doing: &str, error: &io::Error) -> Self {
+        Self { code, message: failed_at_receiver(doing, error), cause: Cause::of_disk(error) }
+    }
 }
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The formats have only the code of an I/O error for this, which would blame the disk.
-        if is_refused_by_disk(&self.message) {
+        if self.cause.is_refused_by_disk {
             return f.write_str(&self.message);
         }
         write!(f, "{} ({})", self.message, self.code)

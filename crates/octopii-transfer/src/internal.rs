@@ -15,8 +15,15 @@ pub use crate::plan::{BUNDLE, FETCH, RELEASE, SNAPSHOT};
 pub use crate::protocol::name::is_own_name;
 pub use crate::receiver::write::protection::check_replaceable;
 pub use crate::reconnect::Reconnect;
-pub use crate::released_text::{MIXED, OWN_COPY, is_mixed_warning, is_sender_warning};
 pub use crate::sender::session::retry::Retry;
+
+pub mod sentences {
+    //! Lets the summary of a fetch carry failed entries and warnings as a directory does.
+
+    pub use crate::protocol::sentences::{
+        WARNING_CODE, decode_entry_error, decode_warning, encode_entry_error, encode_warning,
+    };
+}
 
 pub mod rules {
     //! Lets `octopii rsync` and releases choose what the receiver of a directory does.

@@ -62,6 +62,7 @@
 //! describe the wire formats and the files.
 
 mod brief_work;
+mod cause;
 mod clock;
 mod digest;
 mod directory;
@@ -80,7 +81,6 @@ mod receipt;
 mod receiver;
 mod recent_addresses;
 mod reconnect;
-mod released_text;
 mod sender;
 mod service;
 mod shared;
@@ -117,4 +117,6 @@ pub use service::Transfer;
 pub use service::source::Source;
 pub use shared::TransferOptions;
 pub use tracker::{RunningTransfer, TransferStats, TransferTotals};
-pub use tree_report::{EntryError, EntryOutcome, FailedEntry, FailureReason, TreeReport};
+pub use tree_report::{
+    EntryError, EntryOutcome, FailedEntry, FailureReason, TreeReport, Warning, WarningKind,
+};

@@ -16,6 +16,7 @@ pub(crate) mod offer;
 pub(crate) mod outcome;
 pub(crate) mod relay;
 pub(crate) mod sample;
+pub(crate) mod sentences;
 pub(crate) mod stream;
 mod tags;
 pub(crate) mod transfer_activity;

@@ -38,8 +38,8 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// Returns the omitted entries of a directory, up to [`TreeReport::MAX_LISTED`], and its
-    /// [warnings](TreeReport::warnings). Empty for files and memory.
+    /// Returns the omitted entries of a directory, up to [`TreeReport::MAX_LISTED`]. Empty for
+    /// files and memory.
     pub fn failures(&self) -> &[FailedEntry] {
         self.tree.as_ref().map_or(&[], |tree| &tree.failures)
     }

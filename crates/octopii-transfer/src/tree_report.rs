@@ -1,12 +1,10 @@
 //! What has become of the entries of a directory.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::released_text::{
-    LOSES_ACCESS, is_policy_warning, is_refused_by_disk, is_sender_warning,
-};
+use crate::cause::Cause;
 use crate::{Digest, TransferId, display_path};
 
 /// Result of a directory transfer. Counts all entries, and lists failed ones up to
@@ -58,9 +56,10 @@ pub struct TreeReport {
     pub omitted: u64,
     /// Failed entries, sorted by path. The list is limited by [`TreeReport::MAX_LISTED`] and
     /// [`TreeReport::MAX_LISTED_BYTES`].
-    ///
-    /// The [warnings](TreeReport::warnings) follow them.
     pub failures: Vec<FailedEntry>,
+    /// Ways in which the copy differs from its source although no entry has failed, such as modes
+    /// on a file system without them. They do not count as [`failed`](Self::failed).
+    pub warnings: Vec<Warning>,
     /// SHA-256 of the manifest. It covers the name, type, size, mode and time of every entry in
     /// order. If checksums are compared, it also covers the digests of all files.
     pub manifest: Digest,
@@ -91,26 +90,11 @@ impl TreeReport {
             1 => "1 entry of the directory failed".to_owned(),
             count => format!("{count} entries of the directory failed"),
         };
-        let example = self.errors().find(|entry| !entry.error.reason.is_omission());
-        match example.or_else(|| self.errors().next()) {
+        let example = self.failures.iter().find(|entry| !entry.error.reason.is_omission());
+        match example.or(self.failures.first()) {
             Some(entry) => format!("{summary}, such as {entry}"),
             None => summary,
         }
-    }
-
-    /// Returns the attributes that the receiver could not set, such as modes on a file system
-    /// without them. The content of these entries has arrived, so they do not count as
-    /// [`failed`](Self::failed).
-    ///
-    /// Each warning has one cause, the path of its first entry, and the number of further entries
-    /// in its message.
-    pub fn warnings(&self) -> impl Iterator<Item = &FailedEntry> {
-        self.failures.iter().filter(|entry| entry.error.reason == FailureReason::Attributes)
-    }
-
-    /// Returns the listed [`failures`](Self::failures) without the warnings.
-    pub fn errors(&self) -> impl Iterator<Item = &FailedEntry> {
-        self.failures.iter().filter(|entry| entry.error.reason != FailureReason::Attributes)
     }
 }
 
@@ -126,9 +110,7 @@ pub struct FailedEntry {
 
 impl fmt::Display for FailedEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path =
-            if self.path.as_os_str().is_empty() { ".".as_ref() } else { self.path.as_path() };
-        write!(f, "{}: {}", display_path(path), self.error)
+        write!(f, "{}: {}", display_entry(&self.path), self.error)
     }
 }
 
@@ -162,29 +144,26 @@ pub enum FailureReason {
     InRefusedDirectory,
     /// A reason that this version does not know.
     Other(u16),
-    /// The content has arrived, but the receiver could not set an attribute. Only in
-    /// [warnings](TreeReport::warnings).
-    Attributes,
     /// The entry was removed from the source after the sender had listed it, or was missing only
     /// from the listing.
     Vanished,
 }
 
 impl FailureReason {
-    const KNOWN: [Self; 13] = [
-        Self::BadName,
-        Self::NameConflict,
-        Self::Limit,
-        Self::StorageFull,
-        Self::Io,
-        Self::DigestMismatch,
-        Self::Changed,
-        Self::Unreadable,
-        Self::Link,
-        Self::UnsupportedType,
-        Self::InRefusedDirectory,
-        Self::Attributes,
-        Self::Vanished,
+    /// The reasons with their codes. Code 12 marks a warning.
+    const KNOWN: [(Self, u16); 12] = [
+        (Self::BadName, 1),
+        (Self::NameConflict, 2),
+        (Self::Limit, 3),
+        (Self::StorageFull, 4),
+        (Self::Io, 5),
+        (Self::DigestMismatch, 6),
+        (Self::Changed, 7),
+        (Self::Unreadable, 8),
+        (Self::Link, 9),
+        (Self::UnsupportedType, 10),
+        (Self::InRefusedDirectory, 11),
+        (Self::Vanished, 13),
     ];
 
     /// Returns whether a sender that leaves an entry out for this reason only
@@ -197,14 +176,13 @@ impl FailureReason {
     pub fn to_u16(self) -> u16 {
         match self {
             Self::Other(code) => code,
-            known => Self::KNOWN.iter().position(|k| *k == known).map_or(0, |at| at as u16 + 1),
+            known => Self::KNOWN.iter().find(|it| it.0 == known).map_or(0, |it| it.1),
         }
     }
 
     /// Converts a code of the directory format.
     pub fn from_u16(code: u16) -> Self {
-        let known = (code as usize).checked_sub(1).and_then(|at| Self::KNOWN.get(at));
-        known.copied().unwrap_or(Self::Other(code))
+        Self::KNOWN.iter().find(|it| it.1 == code).map_or(Self::Other(code), |it| it.0)
     }
 }
 
@@ -222,7 +200,6 @@ impl fmt::Display for FailureReason {
             Self::Link => "symbolic link",
             Self::UnsupportedType => "not a regular file",
             Self::InRefusedDirectory => "its directory was refused",
-            Self::Attributes => "attribute not set",
             Self::Vanished => "vanished",
             Self::Other(code) => return write!(f, "failure code {code}"),
         })
@@ -237,25 +214,77 @@ pub struct EntryError {
     /// Description, for people. The format carries at most 160 bytes of it, without control
     /// characters.
     pub message: String,
+    pub(crate) cause: Cause,
 }
 
 impl EntryError {
     /// Creates a failure.
     pub fn new(reason: FailureReason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into() }
+        Self { reason, message: message.into(), cause: Cause::default() }
+    }
+
+    /// Returns the number of the error of the operating system, if there was one. It is that of the
+    /// node on which the entry has failed.
+    pub fn os_error(&self) -> Option<i32> {
+        self.cause.os_error
     }
 }
 
 impl fmt::Display for EntryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The formats have only the code of an I/O error for this, which would blame the disk, and
-        // only one for warnings.
-        let is_warning = is_sender_warning(&self.message) || is_policy_warning(&self.message);
-        if is_refused_by_disk(&self.message) || self.message.contains(LOSES_ACCESS) || is_warning {
+        // The reason is that of an I/O error, which would blame the disk.
+        if self.cause.is_refused_by_disk {
             return f.write_str(&self.message);
         }
         write!(f, "{} ({})", self.message, self.reason)
     }
+}
+
+/// A way in which a copy differs from its source, although no entry has failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Warning {
+    /// Path of the first entry with this cause, inside the directory. It can contain any bytes
+    /// except NUL; print it with [`display_path`](crate::display_path).
+    pub path: PathBuf,
+    /// Cause, for programs.
+    pub kind: WarningKind,
+    /// Description for people, with the number of further entries that have the same cause.
+    pub message: String,
+}
+
+/// Cause of a [`Warning`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WarningKind {
+    /// The file was sent although it changed meanwhile, so its copy can mix versions. See
+    /// [`TransferPlan::allow_changing`](crate::TransferPlan::allow_changing).
+    ChangedWhileRead,
+    /// The entry is the destination of the transfer, and is left out of its own copy.
+    OwnCopy,
+    /// Any other cause, such as an attribute that the receiver could not set, or an edited file
+    /// that it has kept.
+    Other,
+}
+
+impl Warning {
+    /// Creates the warning about a file that was sent although it changed meanwhile.
+    #[doc(hidden)]
+    pub fn changed_while_read(path: PathBuf) -> Self {
+        let message = "changed while it was read, so its copy can mix versions".to_owned();
+        Self { path, kind: WarningKind::ChangedWhileRead, message }
+    }
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", display_entry(&self.path), self.message)
+    }
+}
+
+/// Returns the path of an entry for people. That of the root is empty.
+fn display_entry(path: &Path) -> String {
+    display_path(if path.as_os_str().is_empty() { Path::new(".") } else { path })
 }
 
 /// Outcome of one entry.
@@ -284,11 +313,11 @@ mod tests {
 
     #[test]
     fn every_reason_survives_the_wire() {
-        for (i, failure) in FailureReason::KNOWN.into_iter().enumerate() {
-            assert_eq!(failure.to_u16() as usize, i + 1, "{failure:?} must stay at its place");
+        for ((failure, _), code) in FailureReason::KNOWN.into_iter().zip((1..=11).chain([13])) {
+            assert_eq!(failure.to_u16(), code, "{failure:?} must stay at its place");
             assert_eq!(FailureReason::from_u16(failure.to_u16()), failure);
         }
-        for n in [0, 14, u16::MAX] {
+        for n in [0, 12, 14, u16::MAX] {
             assert_eq!(FailureReason::from_u16(n), FailureReason::Other(n));
             assert_eq!(FailureReason::Other(n).to_u16(), n);
         }

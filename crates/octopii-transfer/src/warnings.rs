@@ -1,5 +1,4 @@
-//! Attributes that the receiver could not set. The content of these entries has arrived, so they do
-//! not fail.
+//! Collects the warnings of a transfer, such as attributes that the receiver could not set.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,8 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use octopii_vfs::{Timestamp, VfsDir};
 use parking_lot::Mutex;
 
-use crate::protocol::framing::{MAX_MESSAGE, cut};
-use crate::{EntryError, FailedEntry, FailureReason, display_path};
+use crate::protocol::framing::MAX_MESSAGE;
+use crate::protocol::sentences::cut;
+use crate::{Warning, WarningKind, display_path};
 
 /// Maximum number of warnings for one transfer.
 pub(crate) const MAX_WARNINGS: usize = 64;
@@ -20,6 +20,10 @@ const MAX_NAMED: usize = 24;
 
 /// Maximum number of lines of advice that the sender of one transfer gets.
 pub(crate) const MAX_ADVICE: usize = 3;
+
+/// The cause of all entries for whose own causes there is no room.
+const TOO_MANY: &str =
+    "some attributes were not set; the reason is omitted, because there are too many warnings";
 
 /// Warnings of one transfer. Entries with the same cause share one warning.
 #[derive(Debug, Default)]
@@ -36,6 +40,7 @@ pub(crate) struct Warnings {
 
 #[derive(Debug)]
 struct AffectedEntries {
+    kind: WarningKind,
     /// Path of the first entry, below the base.
     first: PathBuf,
     others: u64,
@@ -45,20 +50,25 @@ impl Warnings {
     /// Records that the entry at `path`, below the base, lacks an attribute. `cause` has at most
     /// 120 bytes, and does not name the entry.
     pub(crate) fn add(&self, path: &Path, cause: &str) {
+        self.add_of_kind(path, WarningKind::Other, cause);
+    }
+
+    /// Records that the entry at `path` is left out, because it is the destination.
+    pub(crate) fn add_own_copy(&self, path: &Path) {
+        let cause = "is the destination, and is left out of its own copy";
+        self.add_of_kind(path, WarningKind::OwnCopy, cause);
+    }
+
+    fn add_of_kind(&self, path: &Path, kind: WarningKind, cause: &str) {
         let mut causes = self.causes.lock();
         let has_room = causes.len() < MAX_WARNINGS - MAX_NAMED - 1 || causes.contains_key(cause);
-        let cause = if has_room {
-            cause
-        } else {
-            "some attributes were not set; the reason is omitted, because there are too many \
-             warnings"
-        };
+        let (kind, cause) = if has_room { (kind, cause) } else { (WarningKind::Other, TOO_MANY) };
         match causes.get_mut(cause) {
             Some(affected) => affected.others += u64::from(affected.first != path),
             None => {
                 drop(causes.insert(
                     cause.to_owned(),
-                    AffectedEntries { first: path.to_owned(), others: 0 },
+                    AffectedEntries { kind, first: path.to_owned(), others: 0 },
                 ));
             }
         }
@@ -70,7 +80,9 @@ impl Warnings {
         if named.len() == MAX_NAMED {
             self.add(path, cause);
         } else if !named.iter().any(|(_, affected)| affected.first == path) {
-            named.push((cause.to_owned(), AffectedEntries { first: path.to_owned(), others: 0 }));
+            let affected =
+                AffectedEntries { kind: WarningKind::Other, first: path.to_owned(), others: 0 };
+            named.push((cause.to_owned(), affected));
         }
     }
 
@@ -147,15 +159,16 @@ impl Warnings {
     }
 
     /// Returns the warnings for the report, with paths inside the directory `root`.
-    pub(crate) fn take(&self, root: &Path) -> Vec<FailedEntry> {
-        let warning = |(cause, AffectedEntries { first, others }): (String, AffectedEntries)| {
+    pub(crate) fn take(&self, root: &Path) -> Vec<Warning> {
+        let warning = |(cause, affected): (String, AffectedEntries)| {
+            let AffectedEntries { kind, first, others } = affected;
             let message = if others == 0 {
                 cause
             } else {
                 format!("{cause}; the same applies to {others} more")
             };
             let path = first.strip_prefix(root).unwrap_or(&first).to_owned();
-            FailedEntry { path, error: EntryError::new(FailureReason::Attributes, message) }
+            Warning { path, kind, message }
         };
         let named = std::mem::take(&mut *self.named.lock());
         let shared = std::mem::take(&mut *self.causes.lock());

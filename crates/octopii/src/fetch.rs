@@ -27,6 +27,7 @@ pub(crate) mod receiver;
 pub(crate) mod request;
 mod run;
 pub(crate) mod sharing;
+mod summary;
 pub(crate) mod sync;
 pub(crate) mod watch;
 pub(crate) mod watched_dir;

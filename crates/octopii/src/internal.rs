@@ -6,8 +6,8 @@ pub use octopii_raft::internal::{BackupMark, Survey};
 pub use octopii_rpc::internal::{Cause, describe};
 pub use octopii_sha256::internal::HashCache;
 pub use octopii_transfer::internal::{
-    BUNDLE, Bundle, CopyLinks, MIXED, MissingDisks, OWN_COPY, Precedence, Reconnect, ViewError,
-    WORTH_A_CHAIN, WORTH_A_CHUNK, is_own_name, is_unsafe_link, rules,
+    BUNDLE, Bundle, CopyLinks, MissingDisks, Precedence, Reconnect, ViewError, WORTH_A_CHAIN,
+    WORTH_A_CHUNK, is_own_name, is_unsafe_link, rules,
 };
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{

@@ -39,8 +39,8 @@ pub use octopii_transfer::{
     Offer, Phase, Pipe, Progress, ProgressFn, ProgressStream, Receipt, ReceivePolicy,
     ReceivedChunk, ReceivedTree, Refusal, SourceError, Topology, TransferError, TransferId,
     TransferOptions, TransferPlan, TransferResult, TransferStatus, TreeDestination, TreeInbox,
-    TreeLimits, TreeOffer, TreePolicy, TreeProgress, TreeReport, TreeTerms, check_file_name,
-    decode_name, display_path, display_text, encode_name,
+    TreeLimits, TreeOffer, TreePolicy, TreeProgress, TreeReport, TreeTerms, Warning, WarningKind,
+    check_file_name, decode_name, display_path, display_text, encode_name,
 };
 pub use octopii_transport::{Ticket, TicketError, TicketUse};
 

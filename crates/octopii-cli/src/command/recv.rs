@@ -194,8 +194,8 @@ impl RecvInbox {
         for _ in 0..self.args.count.unwrap_or(u64::MAX) {
             let Some(event) = arrivals.recv().await else { break };
             if let ReceiveEvent::Tree(tree) = &event {
-                let mut errors = tree.report.errors();
-                incomplete += u64::from(errors.any(|entry| !entry.error.reason.is_omission()));
+                let mut failures = tree.report.failures.iter();
+                incomplete += u64::from(failures.any(|entry| !entry.error.reason.is_omission()));
             }
             match event {
                 ReceiveEvent::End(outcome) => return outcome,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use octopii::transfer::{
     EntryOutcome, FailedEntry, FailureReason, Fetched, Location, ReceivedChunk, ReceivedTree,
-    TransferPlan, TreeReport, display_path,
+    TransferPlan, TreeReport, Warning, WarningKind, display_path,
 };
 use octopii::{OctopiiNode, Receipt, TransferError};
 use octopii_send::internal::{ByteCounts, is_skipped};
@@ -187,7 +187,7 @@ fn report_bulk(output: Output, node: &OctopiiNode, peer: &PeerName, addr: Socket
 /// Returns the failed entries, each with the number of further symlinks that have its message.
 fn grouped_errors(report: &TreeReport) -> Vec<(&FailedEntry, u64)> {
     let mut groups: Vec<(&FailedEntry, u64)> = Vec::new();
-    for entry in report.errors() {
+    for entry in &report.failures {
         let is_link = entry.error.reason == FailureReason::Link;
         match groups.iter_mut().find(|(first, _)| is_link && first.error == entry.error) {
             Some((_, others)) => *others += 1,
@@ -413,12 +413,14 @@ fn failed_entries(output: Output, peer: &PeerName, report: &TreeReport) {
     if all > shown {
         output.quiet(false).line(format_args!("{peer}  and {} more", all - shown));
     }
-    report.warnings().for_each(|entry| output.line(format_args!("{peer}  warning: {entry}")));
+    for warning in &report.warnings {
+        output.line(format_args!("{peer}  warning: {warning}"));
+    }
     if output.has_separate_errors() {
         name_failed_entries(output, peer, report);
-        for entry in report.warnings() {
-            let path = display_path(&report.name.join(&entry.path));
-            tracing::warn!(target: ADVICE, %path, "{peer}  {}", entry.error.message);
+        for warning in &report.warnings {
+            let path = display_path(&report.name.join(&warning.path));
+            tracing::warn!(target: ADVICE, %path, "{peer}  {}", warning.message);
         }
     }
 }
@@ -518,10 +520,21 @@ fn directory_object(peer: &PeerName, report: &TreeReport, dry_run: bool) -> Valu
         "removed": report.removed,
         "omitted": report.omitted,
         "failed": report.failed - report.omitted,
-        "failures": report.errors().map(entry).collect::<Vec<_>>(),
-        "warnings": report.warnings().map(entry).collect::<Vec<_>>(),
+        "failures": report.failures.iter().map(entry).collect::<Vec<_>>(),
+        "warnings": report.warnings.iter().map(warning_object).collect::<Vec<_>>(),
         "seconds": report.duration.as_secs_f64(),
         "error": null,
     });
     counts(report, object).with_name("name", &report.name)
+}
+
+/// A warning has the fields of a failed entry, so that a script can read both lists alike.
+fn warning_object(warning: &Warning) -> Value {
+    let kind = match warning.kind {
+        WarningKind::ChangedWhileRead => "changed_while_read",
+        WarningKind::OwnCopy => "own_copy",
+        _ => "other",
+    };
+    json!({ "kind": kind, "reason": "attribute not set", "message": warning.message })
+        .with_name("path", &warning.path)
 }

@@ -88,7 +88,7 @@ pub(super) async fn upload(
     ))
 }
 
-fn refused(Refusal { code, message }: Refusal) -> ApiError {
+fn refused(Refusal { code, message, .. }: Refusal) -> ApiError {
     let code = match code {
         FailureCode::TooLarge => {
             return ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message);

@@ -16,7 +16,7 @@ use rustix::process::{getegid, geteuid, getgroups, umask};
 use super::chmod::ChmodRule;
 use crate::change::flags::EntryClass;
 use crate::change::{Change, ChangeCallback};
-use crate::error::{Error, ExitCode};
+use crate::error::{Error, ExitCode, describe};
 use crate::names::{ACLS, OwnerIdMap, account, acl_entries, acl_kind, is_acl};
 use crate::options::Options;
 
@@ -272,7 +272,10 @@ impl SetMetadata for MetadataSetter {
     fn set(&self, target: io::Result<Box<dyn VfsInode>>, source: &Inode) {
         if let Err(e) = self.write(target, &self.rules.wanted(source, self.metadata_context)) {
             let path = display_path(&self.path);
-            (self.report)(Change::Error(format!("cannot set the metadata of ./{path}: {e}")));
+            (self.report)(Change::Error(format!(
+                "cannot set the metadata of ./{path}: {}",
+                describe(&e)
+            )));
         }
     }
 

@@ -32,7 +32,7 @@ use tokio::sync::{Notify, watch};
 use super::paths::{self, RunPaths};
 use crate::change::Change;
 use crate::destination;
-use crate::error::{Error, ExitCode};
+use crate::error::{Error, ExitCode, describe};
 use crate::layers::running_writes::WRITES;
 use crate::options::Options;
 use crate::roles::host::{END, EVENTS, Job, JobAnswer, WAIT};
@@ -90,7 +90,10 @@ impl<'a> Run<'a> {
         destination::check(&options)?;
         if options.list_only {
             let dir = ssh::private_dir().map_err(|e| {
-                Error::new(ExitCode::PROTOCOL, format!("cannot make a temporary directory: {e}"))
+                Error::new(
+                    ExitCode::PROTOCOL,
+                    format!("cannot make a temporary directory: {}", describe(&e)),
+                )
             })?;
             destination = dir.path().join("list/").into();
             self.scratch = Some(dir);

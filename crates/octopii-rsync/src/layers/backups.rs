@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 
 use super::real_paths::RealPaths;
 use super::{HIDDEN, is_hidden};
+use crate::error::describe;
 use crate::links;
 use crate::names::is_acl;
 use crate::options::Options;
@@ -124,7 +125,7 @@ impl BackupLayer {
         let mut taken = self.taken.lock();
         let backup = self.choose_name(path, &real, &taken);
         // Not the kind of the cause: the receiver takes `NotFound` for a successful removal.
-        let failed = |e| io::Error::other(format!("cannot back up this file: {e}"));
+        let failed = |e| io::Error::other(format!("cannot back up this file: {}", describe(&e)));
         let is_moved = self.store(&real, &found, &backup, method).map_err(failed)?;
         if backup.starts_with(&self.paths.dir) {
             taken.insert(self.paths.hasher.hash_one(&backup));

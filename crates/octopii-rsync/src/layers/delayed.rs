@@ -18,6 +18,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
 use super::{HIDDEN, is_hidden};
+use crate::error::describe;
 
 /// A destination in which a waiting version already stands for its name, so that it can get further
 /// names.
@@ -85,7 +86,8 @@ impl DelayedUpdates {
             if let Err(e) = done
                 && outcome.is_ok()
             {
-                outcome = Err(io::Error::other(format!("{}: {e}", display_path(&path))));
+                outcome =
+                    Err(io::Error::other(format!("{}: {}", display_path(&path), describe(&e))));
             }
         }
 

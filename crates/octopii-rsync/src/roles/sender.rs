@@ -17,7 +17,7 @@ use octopii::{Bytes, OctopiiNode, TransferError};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::failures::{explain, explain_entry};
+use super::failures::{explain, explain_entry, explain_warning};
 use super::{
     Event, EventCallback, LONGEST_WAIT, LocalCopy, ONE_DIRECTORY, ONE_FILE, RETRIES, changes,
 };
@@ -127,11 +127,18 @@ impl SendingEnd {
 
     /// Reports each entry that has failed, in the copy or in the pass with the `removals`. Blocks.
     fn report_failures(&self, report: &TreeReport, removals: Option<&TreeReport>) {
-        let known: BTreeSet<_> = report.failures.iter().map(|failure| &failure.path).collect();
+        let failed = report.failures.iter().map(|failure| &failure.path);
+        let warned = report.warnings.iter().map(|warning| &warning.path);
+        let known: BTreeSet<_> = failed.chain(warned).collect();
+
         let earlier =
             removals.iter().flat_map(|it| &it.failures).filter(|it| !known.contains(&it.path));
         earlier.chain(&report.failures).for_each(|failure| (self.events)(explain_entry(failure)));
-        if let unlisted @ 1.. = report.failed.saturating_sub(report.errors().count() as u64) {
+        let earlier =
+            removals.iter().flat_map(|it| &it.warnings).filter(|it| !known.contains(&it.path));
+        earlier.chain(&report.warnings).for_each(|warning| (self.events)(explain_warning(warning)));
+
+        if let unlisted @ 1.. = report.failed.saturating_sub(report.failures.len() as u64) {
             let code = if report.failed == report.omitted {
                 ExitCode::VANISHED
             } else {

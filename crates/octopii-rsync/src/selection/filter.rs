@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::literals::LiteralRuleIndex;
 use super::pattern::Pattern;
-use crate::error::{Error, ExitCode};
+use crate::error::{Error, ExitCode, describe};
 
 /// Maximum number of files that the rules of the command, or of one directory, merge.
 const MAX_MERGED: usize = 256;
@@ -135,7 +135,10 @@ impl<'a> FilterParser<'a> {
             ));
         }
         let content = content.map_err(|e| {
-            Error::new(ExitCode::FILE_IO, format!("cannot read the rules in {path:?}: {e}"))
+            Error::new(
+                ExitCode::FILE_IO,
+                format!("cannot read the rules in {path:?}: {}", describe(&e)),
+            )
         })?;
         self.add_all(&content, modifiers)
             .map_err(|Error { code, message: why }| Error::new(code, format!("in {path:?}: {why}")))

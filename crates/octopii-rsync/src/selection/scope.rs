@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::filter::{Filter, FilterParser, HideOrProtect, lines, normalize};
 use super::lists::RuleFiles;
 use super::pattern::{Pattern, has_wildcards};
-use crate::error::{Error, ExitCode};
+use crate::error::{Error, ExitCode, describe};
 use crate::options::{FilterOption, Options};
 
 /// Maximum number of directories with remembered rules.
@@ -122,9 +122,9 @@ pub(crate) fn arguments(
             format!("--files-from needs one directory, not {sources:?}"),
         ));
     };
-    let content = options
-        .read(list)
-        .map_err(|e| Error::new(ExitCode::USAGE, format!("cannot read the list {list:?}: {e}")))?;
+    let content = options.read(list).map_err(|e| {
+        Error::new(ExitCode::USAGE, format!("cannot read the list {list:?}: {}", describe(&e)))
+    })?;
 
     for line in lines(&content, options.from0) {
         let argument = split(line, options)?;

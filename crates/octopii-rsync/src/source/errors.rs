@@ -10,6 +10,7 @@ use octopii::internal::ViewError;
 use parking_lot::Mutex;
 
 use crate::change::{Change, ChangeCallback};
+use crate::error::describe;
 use crate::options::Options;
 
 /// Maximum number of errors that are remembered.
@@ -53,7 +54,7 @@ impl SourceErrorReporter {
     }
 
     pub(super) fn unreadable(&self, path: &Path, error: &io::Error) {
-        self.gap(format!("cannot read {path:?}: {error}"));
+        self.gap(format!("cannot read {path:?}: {}", describe(error)));
     }
 
     /// Reports an error after which the list can lack entries.

@@ -14,6 +14,7 @@ use octopii_vfs::{Attributes, ExtendedAttributes, RealVfs, Vfs, VfsDir};
 use parking_lot::Mutex;
 use tempfile::SpooledTempFile;
 
+use crate::error::describe;
 use crate::names::value;
 
 /// The attribute that tells the receiver which file the source is. No file has it.
@@ -101,7 +102,8 @@ impl SourceRemover {
         removed.unwrap_or_else(|e| {
             report(format!(
                 "the source files were not removed, because the temporary file that lists them \
-                 cannot be written or read: {e}"
+                 cannot be written or read: {}",
+                describe(&e)
             ));
             false
         })
@@ -126,7 +128,7 @@ impl SourceRemover {
                 Ok(()) => has_removed = true,
                 // Two arguments or attempts can have the same file.
                 Err(e) if e.kind() == ErrorKind::NotFound => {}
-                Err(e) => report(format!("the source {path:?} was not removed: {e}")),
+                Err(e) => report(format!("the source {path:?} was not removed: {}", describe(&e))),
             }
         }
         Ok(has_removed)

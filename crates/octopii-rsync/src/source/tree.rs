@@ -19,6 +19,7 @@ use octopii_vfs::{
 use parking_lot::Mutex;
 
 use super::errors::{SourceErrorReporter, is_left_out};
+use crate::error::describe;
 use crate::links;
 use crate::options::Options;
 use crate::selection::filter::{Filter, HideOrProtect};
@@ -292,8 +293,9 @@ impl SourceTree {
             return Ok(found);
         }
         let target = RealVfs.canonicalize(&found.real(path));
-        let target = target
-            .map_err(|e| io::Error::new(e.kind(), format!("the symlink has no referent: {e}")))?;
+        let target = target.map_err(|e| {
+            io::Error::new(e.kind(), format!("the symlink has no referent: {}", describe(&e)))
+        })?;
         let below = PathBuf::from(target.file_name().unwrap_or_default());
         let dir = RealVfs.open_dir(target.parent().unwrap_or(&target))?;
         let status = dir.status(&below)?;

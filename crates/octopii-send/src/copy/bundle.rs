@@ -87,7 +87,7 @@ impl SmallFileBundler {
                 return Vec::new();
             }
         };
-        for warning in whole.tree.iter().flat_map(|report| report.warnings()) {
+        for warning in whole.tree.iter().flat_map(|report| &report.warnings) {
             job.emit(Event::Warning(&format!("{}  {warning}", peer.0)));
         }
 

@@ -45,8 +45,9 @@ use super::report::OutcomeCounts;
 use crate::plan::{MAX_LINK_DEST, MAX_LINK_DESTS};
 pub(crate) use crate::protocol::decode_refusal;
 use crate::protocol::framing::{
-    self, BodyReader, MAX_MESSAGE, Malformed, WireField, cut, decode, fields, flags, messages, put,
+    self, BodyReader, MAX_MESSAGE, Malformed, WireField, decode, fields, flags, messages, put,
 };
+use crate::protocol::sentences::{decode_entry_error, encode_entry_error};
 pub(crate) use crate::warnings::MAX_WARNINGS;
 use crate::{Digest, EntryError, Exclude, FailureReason, Refusal, TransferId};
 
@@ -351,8 +352,8 @@ struct LengthPrefixedName<'a>(&'a [u8]);
 fields! {
     LengthPrefixedName<'_> => |name, out| put(out, &[&(name.0.len() as u8), &name.0]);
     EntryError => |why, out| {
-        let message = LengthPrefixedName(cut(&why.message, MAX_REASON).as_bytes());
-        put(out, &[&why.reason.to_u16(), &message]);
+        let text = encode_entry_error(why, MAX_REASON);
+        put(out, &[&why.reason.to_u16(), &LengthPrefixedName(text.as_bytes())]);
     };
 }
 
@@ -532,12 +533,15 @@ impl BodyReader<'_> {
 
     fn entry_error(&mut self) -> Result<EntryError, Malformed> {
         let reason = FailureReason::from_u16(self.u16()?);
+        Ok(decode_entry_error(reason, self.reason_text()?))
+    }
+
+    fn reason_text(&mut self) -> Result<String, Malformed> {
         let len = self.u8()? as usize;
         if len > MAX_REASON {
             return Err(Malformed("a reason is too long"));
         }
         // Applications can print the message on a terminal.
-        let message = self.text(len)?.replace(char::is_control, " ");
-        Ok(EntryError { reason, message })
+        Ok(self.text(len)?.replace(char::is_control, " "))
     }
 }

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::released_text::MIXED;
-use crate::{Digest, EntryError, EntryOutcome, FailedEntry, FailureReason, TransferId, TreeReport};
+use crate::{
+    Digest, EntryError, EntryOutcome, FailedEntry, FailureReason, TransferId, TreeReport, Warning,
+};
 
 /// Numbers of entries by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -53,12 +54,9 @@ impl ChangedWhileSent {
         }
     }
 
-    pub(crate) fn take_warnings(&self) -> impl Iterator<Item = FailedEntry> {
+    pub(crate) fn take_warnings(&self) -> impl Iterator<Item = Warning> {
         let paths = std::mem::take(&mut *self.0.lock());
-        paths.into_iter().map(|path| FailedEntry {
-            path,
-            error: EntryError::new(FailureReason::Attributes, MIXED),
-        })
+        paths.into_iter().map(Warning::changed_while_read)
     }
 }
 
@@ -67,7 +65,7 @@ impl ChangedWhileSent {
 pub(crate) struct OutcomeLog {
     pub(crate) counts: OutcomeCounts,
     pub(crate) failures: Vec<FailedEntry>,
-    pub(crate) warnings: Vec<FailedEntry>,
+    pub(crate) warnings: Vec<Warning>,
     listed_bytes: usize,
     /// Number of failed entries that the other side does not count, because the format has no entry
     /// for them.
@@ -129,7 +127,6 @@ impl OutcomeLog {
             self.counts;
         let mut failures = self.failures;
         failures.sort_by(|a, b| a.path.cmp(&b.path));
-        failures.extend(self.warnings);
         TreeReport {
             id,
             name,
@@ -147,6 +144,7 @@ impl OutcomeLog {
             failed: failed + self.unlisted,
             omitted: self.omitted,
             failures,
+            warnings: self.warnings,
             manifest,
             duration,
         }

@@ -35,7 +35,6 @@ use super::report::PreviousAttempts;
 use crate::directory::report::ChangedWhileSent;
 use crate::plan::progress::ProgressMeter;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::released_text::is_at_limit;
 use crate::sender::session::retry::{Retry, is_busy, within};
 use crate::sender::session::turn::SlotWait;
 use crate::shared::SharedServiceState;
@@ -195,7 +194,7 @@ impl TreeSender {
 
             let lacks_slot = matches!(
                 &error,
-                TransferError::Refused { refusal, .. } if is_at_limit(&refusal.message)
+                TransferError::Refused { refusal, .. } if refusal.cause.is_at_limit
             );
             if !lacks_slot || !slot.next_turn(&self.shared, &connection, &error).await {
                 return Err(error);

@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 
 use octopii_vfs::Timestamp;
 
+use super::sentences::{decode_refusal, encode_refusal};
 use crate::{Digest, FailureCode, Refusal};
 
 /// Length of a message header in bytes.
@@ -134,7 +135,7 @@ fields! {
     Digest => |digest, out| digest.0.put(out);
     Timestamp => |time, out| put(out, &[&time.seconds, &time.nanoseconds]);
     Refusal => |refusal, out| {
-        let text = cut(&refusal.message, MAX_MESSAGE);
+        let text = encode_refusal(refusal, MAX_MESSAGE);
         put(out, &[&refusal.code.to_u16(), &(text.len() as u16), &text.as_bytes()]);
     };
 }
@@ -158,11 +159,6 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
 
 pub(crate) fn put_time(out: &mut Vec<u8>, time: Timestamp) {
     time.put(out);
-}
-
-/// Returns the longest part of `text` that fits into `limit` bytes.
-pub(crate) fn cut(text: &str, limit: usize) -> &str {
-    &text[..text.floor_char_boundary(limit)]
 }
 
 /// Reader for the body of a message. Never reads beyond its end.
@@ -251,7 +247,7 @@ impl<'a> BodyReader<'a> {
         let len = self.u16()? as usize;
         // The message can appear on a terminal.
         let message = self.text(len)?.replace(char::is_control, " ");
-        Ok(Refusal { code, message })
+        Ok(decode_refusal(code, message))
     }
 
     pub(crate) fn end(&self) -> Result<(), Malformed> {

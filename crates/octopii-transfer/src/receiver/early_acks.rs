@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-use crate::released_text::STILL_STORING;
 use crate::{FailureCode, Refusal};
 
 /// Number of idle timeouts after which a chunk counts as stuck. A sender that has no
@@ -45,7 +44,7 @@ impl EarlyAcks {
     pub(crate) fn explain(&self, sender: NodeId, mut refusal: Refusal) -> Refusal {
         let is_own = |chunk: &AcknowledgedChunk| chunk.sender == sender && self.is_running(chunk);
         if refusal.code == FailureCode::Busy && self.chunks.lock().iter().any(is_own) {
-            refusal.message += STILL_STORING;
+            refusal.cause.is_still_storing = true;
         }
         refusal
     }
@@ -60,7 +59,6 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
-    use crate::released_text::is_still_storing;
 
     #[tokio::test(start_paused = true)]
     async fn no_sender_waits_for_a_chunk_that_is_stuck() {
@@ -68,7 +66,7 @@ mod tests {
         let slot = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
         acks.record(1, &slot);
         let waits = |sender| {
-            is_still_storing(&acks.explain(sender, Refusal::new(FailureCode::Busy, "")).message)
+            acks.explain(sender, Refusal::new(FailureCode::Busy, "")).cause.is_still_storing
         };
         tokio::time::advance(Duration::from_secs(599)).await;
         assert_eq!([1, 2].map(waits), [true, false]);

@@ -333,8 +333,8 @@ impl PublishedStage {
                 let mut message = Vec::new();
                 for warning in warnings.take("".as_ref()) {
                     let name = ack.name.as_ref().map(tracing::field::debug);
-                    tracing::warn!(name, "{}", warning.error.message);
-                    message.extend(protocol::warning(&warning.error.message));
+                    tracing::warn!(name, "{}", warning.message);
+                    message.extend(protocol::warning(&warning.message));
                 }
                 message.extend(protocol::ack(&ack));
                 // Earlier senders know no advice, and read nothing behind the acknowledgement.

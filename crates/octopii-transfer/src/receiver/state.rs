@@ -25,7 +25,6 @@ use crate::receiver::write::existing_file::FailedSyncs;
 use crate::receiver::write::layout::StagedFileLayout;
 use crate::receiver::write::memory_budget::MemoryBudget;
 use crate::receiver::write::storage::StorageResources;
-use crate::released_text::AT_LIMIT;
 use crate::shared::SharedServiceState;
 use crate::{FailureCode, Offer, ReceivePolicy, Refusal, TransferOptions};
 
@@ -262,8 +261,12 @@ impl ReceiverState {
     fn take_from(&self, slots: Arc<Semaphore>) -> Result<TransferSlot, Refusal> {
         slots.try_acquire_owned().map(Arc::new).map_err(|_| {
             let limit = slots_of(self.class, &self.options);
-            let message = format!("{AT_LIMIT} {limit} concurrent transfers; try again later");
-            Refusal::new(FailureCode::Busy, message)
+            let message = format!(
+                "the receiver is at its limit of {limit} concurrent transfers; try again later"
+            );
+            let mut refusal = Refusal::new(FailureCode::Busy, message);
+            refusal.cause.is_at_limit = true;
+            refusal
         })
     }
 

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use octopii_vfs::Timestamp;
 
-use crate::display_path;
+use crate::Warning;
 use crate::plan::OnMixed;
-use crate::released_text::MIXED;
 
 /// Least distance between the time of a copy and that of any later write to its source. rsync
 /// compares whole seconds, FAT rounds to two, and its users allow two more.
@@ -52,7 +51,10 @@ impl ChangeTolerance {
     pub(crate) fn report(&self, path: &Path) {
         self.reported.call_once(|| match &self.on_mixed {
             Some(callback) => callback(),
-            None => tracing::warn!(target: "octopii::advice", "{}: {MIXED}", display_path(path)),
+            None => {
+                let warning = Warning::changed_while_read(path.to_owned());
+                tracing::warn!(target: "octopii::advice", "{warning}");
+            }
         });
     }
 }

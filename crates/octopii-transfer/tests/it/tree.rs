@@ -153,6 +153,7 @@ pub(crate) fn counts(report: &TreeReport) -> (u64, u64, u64, u64) {
 
 /// Returns the paths and reasons of failed entries.
 pub(crate) fn failures(report: &TreeReport) -> Vec<(String, octopii_transfer::FailureReason)> {
+    assert_eq!(report.warnings, []);
     report
         .failures
         .iter()

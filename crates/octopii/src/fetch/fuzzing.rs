@@ -5,8 +5,9 @@ use octopii_transfer::{Digest, EntryError, FailedEntry, FailureReason, TransferI
 
 use super::message::{FetchRequest, Requested};
 use super::pull::{
-    Changes, PullEvent, PullOptions, PullRequest, Selected, Summary, WatchRequest, parse_patterns,
+    Changes, PullEvent, PullOptions, PullRequest, Selected, WatchRequest, parse_patterns,
 };
+use super::summary::{SenderReport, Summary};
 
 /// Decodes the bytes as each message, and converts it as its receiver does. Returns whether one was
 /// valid.
@@ -29,11 +30,12 @@ pub fn decode_fetch_message(bytes: &[u8]) -> bool {
         return pull || watch || changes.is_some();
     };
     let mut report = report();
-    Summary::complete(Some(summary), &mut report, true);
+    SenderReport::complete(Some(summary.decode()), &mut report, true);
     assert!(
         report.failed >= report.omitted.max(1) && report.failures.len() as u64 <= report.failed
     );
     assert!(report.failures.iter().all(|entry| !entry.error.message.contains(char::is_control)));
+    assert!(report.warnings.iter().all(|warning| !warning.message.contains(char::is_control)));
     true
 }
 
@@ -60,7 +62,7 @@ pub fn fetch_messages() -> Vec<Vec<u8>> {
         Bincode::encode(&PullRequest { fetch, options }),
         Bincode::encode(&WatchRequest { path, exclude }),
         Bincode::encode(&Changes::of(&dirs)),
-        Bincode::encode(&PullEvent::Sent(Summary::of(&report().into()))),
+        Bincode::encode(&PullEvent::Sent(Summary::encode(&report().into(), false))),
     ];
     messages.into_iter().flatten().collect()
 }
@@ -84,6 +86,7 @@ fn report() -> TreeReport {
         failed: 1,
         omitted: 0,
         failures: vec![FailedEntry { path: "a".into(), error }],
+        warnings: Vec::new(),
         manifest: Digest([0; 32]),
         duration: std::time::Duration::ZERO,
     }

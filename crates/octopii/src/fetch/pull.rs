@@ -3,22 +3,19 @@
 //! The functions that convert a received message also check its limits.
 
 use std::collections::BTreeSet;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::num::NonZeroU64;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use octopii_rpc::{Code, Status};
-use octopii_transfer::internal::{MIXED, is_mixed_warning, is_sender_warning};
-use octopii_transfer::{
-    Depth, EntryError, Exclude, FailedEntry, FailureReason, Receipt, TransferId, TransferPlan,
-    TreeReport,
-};
+use octopii_transfer::{Depth, Exclude, TransferId, TransferPlan};
 use octopii_vfs::ChangedDirs;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use super::message::{FetchProgress, FetchRequest, PURPOSE, Requested};
+use super::summary::{MAX_PATH, Summary};
 
 /// Method that sends content to its caller, with the options of a transfer.
 pub(crate) const PULL: &str = "octopii.pull";
@@ -28,16 +25,11 @@ pub(crate) const PULL_CHANGING: &str = "octopii.pull_changing";
 /// Method that reports changes in a shared directory.
 pub(crate) const WATCH: &str = "octopii.watch_shared";
 
-/// Maximum length of a path in a message, in bytes.
-const MAX_PATH: usize = 4096;
 /// Maximum size of [`Changes`], in bytes. Each path counts with [`PER_PATH`] bytes more.
 const MAX_CHANGES: usize = 256 << 10;
 const PER_PATH: usize = 64;
 /// Maximum size of a [`Selected`] list, counted in the same way. Deep paths count several times.
 const MAX_SELECTED: usize = 8 << 20;
-/// Maximum number of failed entries in a [`Summary`], and of characters in the message of one.
-const MAX_FAILURES: usize = 128;
-const MAX_MESSAGE: usize = 160;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct PullRequest {
@@ -178,108 +170,6 @@ pub(crate) enum PullEvent {
     Sent(Summary),
     /// Last response of a dry run for a file, with its size and SHA-256. No transfer takes place.
     WouldSend(u64, [u8; 32]),
-}
-
-/// The part of a result that only the sender knows.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Summary {
-    sent_bytes: u64,
-    resumed_bytes: u64,
-    failed: u64,
-    omitted: u64,
-    /// Path, reason and message of the first failed entries.
-    failures: Vec<(ByteBuf, u16, String)>,
-}
-
-impl Summary {
-    pub(super) fn of(receipt: &Receipt) -> Self {
-        let (failed, omitted) =
-            receipt.tree.as_ref().map_or((0, 0), |tree| (tree.failed, tree.omitted));
-        // A watch needs the vanished entries, so links must not take their room.
-        let is_minor = |entry: &&FailedEntry| {
-            matches!(entry.error.reason, FailureReason::Link | FailureReason::UnsupportedType)
-        };
-        let (omissions, others): (Vec<_>, Vec<_>) = receipt.failures().iter().partition(is_minor);
-        let failures = others.into_iter().chain(omissions).take(MAX_FAILURES).map(|entry| {
-            let path = entry.path.as_os_str().as_bytes();
-            let path = ByteBuf::from(&path[..path.len().min(MAX_PATH)]);
-            (
-                path,
-                entry.error.reason.to_u16(),
-                entry.error.message.chars().take(MAX_MESSAGE).collect(),
-            )
-        });
-        let sent_bytes = receipt.sent_bytes;
-        let resumed_bytes = receipt.resumed;
-        Self { sent_bytes, resumed_bytes, failed, omitted, failures: failures.collect() }
-    }
-
-    /// Adds the warning about a single file that has changed while it was read.
-    pub(super) fn set_mixed(&mut self) {
-        self.failures.push((ByteBuf::new(), FailureReason::Attributes.to_u16(), MIXED.to_owned()));
-    }
-
-    pub(super) fn is_mixed(&self) -> bool {
-        self.failures.iter().any(|(.., message)| is_mixed_warning(message))
-    }
-
-    /// Returns whether further warnings can have been cut off. Omitted links come last.
-    pub(super) fn is_full(&self) -> bool {
-        self.failures.get(MAX_FAILURES - 1).is_some_and(|(_, reason, _)| {
-            !matches!(
-                FailureReason::from_u16(*reason),
-                FailureReason::Link | FailureReason::UnsupportedType
-            )
-        })
-    }
-
-    /// Completes the report of the receiver. Without a summary, it has only the entries of the
-    /// manifest, and all stored bytes count as sent.
-    pub(crate) fn complete(summary: Option<Self>, report: &mut TreeReport, wants_links: bool) {
-        report.sent_bytes = report.stored_bytes;
-        report.omitted = report.failed;
-        if let Some(summary) = summary {
-            Self::add_to(summary, report);
-        }
-
-        // A share before version 0.2.0 has one reason for all links, and counts them as omitted.
-        for entry in &mut report.failures {
-            if entry.error.reason == FailureReason::Link && !wants_links {
-                entry.error.reason = FailureReason::UnsupportedType;
-            }
-        }
-        let errors = report.errors().filter(|entry| !entry.error.reason.is_omission()).count();
-        report.omitted = report.omitted.min(report.failed.saturating_sub(errors as u64));
-    }
-
-    fn add_to(summary: Self, report: &mut TreeReport) {
-        report.sent_bytes = summary.sent_bytes;
-        report.resumed_bytes = summary.resumed_bytes.min(report.stored_bytes);
-        // Some failures have no entry in the manifest.
-        let mut unlisted = summary.failed.saturating_sub(report.failed);
-        report.failed += unlisted;
-        report.omitted = summary.omitted.min(report.failed);
-        let failures = summary.failures.into_iter().take(MAX_FAILURES);
-        for (path, reason, message) in failures.filter(|(path, ..)| path.len() <= MAX_PATH) {
-            let path = PathBuf::from(OsString::from_vec(path.into_vec()));
-            // Applications can print the message on a terminal.
-            let message: String =
-                message.chars().filter(|c| !c.is_control()).take(MAX_MESSAGE).collect();
-            let error = EntryError::new(FailureReason::from_u16(reason), message);
-            let listed = &mut report.failures;
-            if let Some(own) =
-                listed.iter_mut().find(|own| own.error.reason == error.reason && own.path == path)
-            {
-                own.error = error;
-            } else if is_sender_warning(&error.message) {
-                listed.push(FailedEntry { path, error });
-            } else if unlisted > 0 && listed.len() < TreeReport::MAX_LISTED {
-                unlisted -= 1;
-                let at = listed.iter().take_while(|own| own.path < path).count();
-                listed.insert(at, FailedEntry { path, error });
-            }
-        }
-    }
 }
 
 /// Request of [`WATCH`]. Its responses are [`Changes`].

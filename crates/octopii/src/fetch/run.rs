@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_rpc::{Code, Responses, Status};
-use octopii_transfer::internal::MIXED;
+use octopii_transfer::Warning;
 use octopii_transfer::{Digest, Existing, TransferError};
 use octopii_transport::{Address, ConnectError, Executor};
 use serde::de::DeserializeOwned;
@@ -17,9 +17,10 @@ use super::claims::FetchClaim;
 use super::error::FetchError;
 use super::message::{FetchPhase, FetchProgress, Requested};
 use super::peers::CandidatePeers;
-use super::pull::{PULL, PULL_CHANGING, PullEvent, PullRequest, Selected, Summary};
+use super::pull::{PULL, PULL_CHANGING, PullEvent, PullRequest, Selected};
 use super::receiver::{FetchReceiveState, FetchedContent, PredictedFile, SharedFetchTotals};
 use super::request::{Fetch, Fetched};
+use super::summary::SenderReport;
 
 /// Maximum duration of one call: the latest deadline that a call can have, 49 days.
 pub(super) const LONGEST: Duration = Duration::from_millis(u32::MAX as u64);
@@ -36,7 +37,7 @@ struct FetchResponses {
     latest: FetchProgress,
     /// Highest number of verified bytes.
     verified: u64,
-    summary: Option<Summary>,
+    summary: Option<SenderReport>,
     /// Size and digest of a file in a dry run.
     would_send: Option<(u64, Digest)>,
 }
@@ -264,15 +265,18 @@ impl Fetch {
                 .into());
             }
         };
-        if self.plan.allow_changing() && reports.summary.as_ref().is_none_or(Summary::is_full) {
+        if self.plan.allow_changing()
+            && reports.summary.as_ref().is_none_or(|it| it.may_lack_warnings)
+        {
             tracing::warn!(target: "octopii::advice", "the sender's list of warnings is \
                  incomplete: even a file without a warning may have changed while it was read, so \
                  its copy can mix versions");
         }
         if let Some(report) = &mut tree {
-            Summary::complete(reports.summary.take(), report, self.plan.links());
-        } else if reports.summary.as_ref().is_some_and(Summary::is_mixed) {
-            tracing::warn!(target: "octopii::advice", "{}: {MIXED}", octopii_transfer::display_path(&path));
+            SenderReport::complete(reports.summary.take(), report, self.plan.links());
+        } else if reports.summary.as_ref().is_some_and(SenderReport::is_mixed) {
+            let warning = Warning::changed_while_read(path.clone());
+            tracing::warn!(target: "octopii::advice", "{warning}");
         }
         let resumed = reports.latest.resumed;
         if resumed == bytes {
@@ -303,7 +307,7 @@ impl Fetch {
         let mut responses = responses?;
         while let Some(response) = next_response(self.executor(), &mut responses).await? {
             match response {
-                PullEvent::Sent(summary) => reports.summary = Some(summary),
+                PullEvent::Sent(summary) => reports.summary = Some(summary.decode()),
                 PullEvent::WouldSend(size, digest) => {
                     reports.would_send = Some((size, Digest(digest)));
                 }

@@ -159,7 +159,7 @@ fn postponed(report: &TreeReport, due: &ChangedDirs) -> ChangedDirs {
         report.failures.iter().filter(|entry| entry.error.reason == FailureReason::Vanished);
     vanished.filter_map(|entry| entry.path.parent()).for_each(|dir| dirs.add(dir));
     // The report lists only the first failures.
-    if !dirs.is_empty() && report.failed > report.errors().count() as u64 {
+    if !dirs.is_empty() && report.failed > report.failures.len() as u64 {
         dirs.merge(due);
     }
     dirs
@@ -232,6 +232,7 @@ mod tests {
             failed: 2,
             omitted: 2,
             failures: failures.into(),
+            warnings: Vec::new(),
             manifest: Digest([0; 32]),
             duration: Duration::ZERO,
         }

@@ -14,10 +14,9 @@ use octopii::transfer::display_text;
 use rustix::fs::OFlags;
 
 use super::format::now;
-use crate::error::{Error, ExitCode};
+use crate::error::{Error, ExitCode, describe};
 use crate::links;
 use crate::options::Options;
-use crate::released_text::{SystemError, system_error};
 
 /// The standard streams of the process. The command owns them, because its log shares them.
 pub trait OutputStreams: Sync {
@@ -55,7 +54,10 @@ impl MessageWriter {
             OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE,
         );
         let log = log.map_err(|e| {
-            Error::new(ExitCode::FILE_IO, format!("cannot open the log {}: {e}", path.display()))
+            Error::new(
+                ExitCode::FILE_IO,
+                format!("cannot open the log {}: {}", path.display(), describe(&e)),
+            )
         })?;
         Ok(Self { log: Some(log), ..Self::without_log(streams) })
     }
@@ -117,20 +119,14 @@ impl MessageWriter {
         let start = format!("{} [{}] ", now(), std::process::id());
         if let Err(e) = log.write_all(&[start.as_bytes(), line, b"\n"].concat()) {
             self.log = None;
-            self.fail(ExitCode::DIAGNOSTICS, &format!("cannot write to the log: {e}"));
+            self.fail(ExitCode::DIAGNOSTICS, &format!("cannot write to the log: {}", describe(&e)));
         }
     }
 }
 
 /// Returns the line for an error, which always ends with a number in brackets.
 fn error_line(code: ExitCode, why: &str) -> String {
-    let mut line = match system_error(why) {
-        Some(SystemError::Numbered { cause, rest }) => format!("rsync: {cause}({rest}"),
-        Some(SystemError::NoSpace) if code == ExitCode::FILE_IO => {
-            format!("rsync: No space left on device (28): {why}")
-        }
-        _ => format!("rsync: {why}"),
-    };
+    let mut line = format!("rsync: {why}");
     if !line.ends_with(')') {
         line += &format!(" (code {})", code.0);
     }

@@ -10,7 +10,7 @@ use octopii_vfs::{RealVfs, Vfs};
 
 use super::{ArgumentPlace, SourceErrorReporter, SourceTree, split};
 use crate::change::ChangeCallback;
-use crate::error::{Error, ExitCode};
+use crate::error::{Error, ExitCode, describe};
 use crate::options::Options;
 use crate::selection::filter::{Filter, HideOrProtect};
 use crate::selection::lists::RuleFiles;
@@ -31,7 +31,7 @@ impl SourceTree {
     ) -> Result<Self, Error> {
         if let (Some(_), [dir]) = (&options.files_from, sources) {
             RealVfs.open_dir(&Path::new(".").join(dir).join(".")).map_err(|e| {
-                Error::new(ExitCode::SELECTION, format!("cannot open {dir:?}: {e}"))
+                Error::new(ExitCode::SELECTION, format!("cannot open {dir:?}: {}", describe(&e)))
             })?;
         }
 
@@ -155,7 +155,7 @@ impl SourceTree {
     /// Fails unless the argument is only missing. Any other cause can hide entries that exist, and
     /// `--delete` must then not remove their copies.
     fn report_unreadable(&self, base: &Path, name: &Path, error: &io::Error) -> Result<(), Error> {
-        let why = format!("cannot read the source {:?}: {error}", base.join(name));
+        let why = format!("cannot read the source {:?}: {}", base.join(name), describe(error));
         let is_missing = error.kind() == ErrorKind::NotFound && base.is_dir();
         if !is_missing {
             return Err(Error::new(ExitCode::PARTIAL, why));

@@ -370,8 +370,9 @@ impl Machines {
                 is_complete: tree.is_complete(),
                 was_in_sync: tree.stored == 0 && tree.removed == 0 && tree.sent_bytes == 0,
                 copied_links: tree
-                    .warnings()
-                    .filter(|it| it.error.message.contains("in place of a hard link"))
+                    .warnings
+                    .iter()
+                    .filter(|it| it.message.contains("in place of a hard link"))
                     .map(|it| it.path.clone())
                     .collect(),
             },

@@ -7,9 +7,10 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::{PAGE_BYTES, RECORDS, Tag, decode_records, encode};
+use super::{LengthPrefixedName, MAX_REASON, PAGE_BYTES, RECORDS, Tag, decode_records, encode};
 use crate::protocol::framing::{BodyReader, Malformed, decode, fields, put};
-use crate::{EntryOutcome, FailedEntry, FailureReason};
+use crate::protocol::sentences::{self, WARNING_CODE};
+use crate::{EntryOutcome, Warning};
 
 /// Maximum length of a path, in bytes.
 pub(super) const MAX_REMOVED: usize = 4096;
@@ -32,8 +33,9 @@ pub(crate) fn removed(outcomes: &[(PathBuf, EntryOutcome)]) -> Vec<Bytes> {
     messages
 }
 
-pub(crate) fn warning(FailedEntry { path, error }: &FailedEntry) -> Bytes {
-    encode(Tag::Warning, &[path, error])
+pub(crate) fn warning(warning: &Warning) -> Bytes {
+    let text = LengthPrefixedName(sentences::encode_warning(warning, MAX_REASON).as_bytes());
+    encode(Tag::Warning, &[&warning.path, &WARNING_CODE, &text])
 }
 
 fields! {
@@ -62,12 +64,14 @@ pub(crate) fn decode_removed(body: &[u8]) -> Result<Vec<(PathBuf, EntryOutcome)>
     })
 }
 
-pub(crate) fn decode_warning(body: &[u8]) -> Result<FailedEntry, Malformed> {
-    let (path, error) = decode(body, |r| Ok((read_path(r)?, r.entry_error()?)))?;
-    if error.reason != FailureReason::Attributes {
-        return Err(Malformed("a warning has an error code that only a failure can have"));
-    }
-    Ok(FailedEntry { path, error })
+pub(crate) fn decode_warning(body: &[u8]) -> Result<Warning, Malformed> {
+    decode(body, |r| {
+        let path = read_path(r)?;
+        if r.u16()? != WARNING_CODE {
+            return Err(Malformed("a warning has an error code that only a failure can have"));
+        }
+        Ok(sentences::decode_warning(path, r.reason_text()?))
+    })
 }
 
 fn read_path(r: &mut BodyReader<'_>) -> Result<PathBuf, Malformed> {

@@ -40,7 +40,6 @@ use crate::protocol::framing::Malformed;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::archived::ArchiveRules;
-use crate::released_text::OWN_COPY;
 use crate::{
     EntryOutcome, Exclude, Existing, FailureCode, FailureReason, TransferError, display_path,
 };
@@ -366,7 +365,7 @@ impl ManifestChecker {
         let is_own_copy =
             (root.fresh || !self.open.delete) && self.is_shared_root_itself(root, listed);
         if is_own_copy && !root.fresh {
-            root.warnings.add(&listed.path, OWN_COPY);
+            root.warnings.add_own_copy(&listed.path);
         }
         Ok(is_own_copy)
     }

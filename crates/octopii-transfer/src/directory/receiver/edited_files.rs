@@ -17,8 +17,11 @@ use octopii_vfs::{Attributes, DirHandle, EntryKind, Timestamp};
 use crate::clock::{self, TICK};
 use crate::directory::hash::hash_file;
 use crate::receiver::policy::file_name::{insert_at, stem_len};
-use crate::released_text::SET_ASIDE;
 use crate::warnings::Warnings;
+
+/// The warning about an edited file that was set aside, behind the new name.
+const SET_ASIDE: &str =
+    "has the edits that were made at the receiver, and the original name has the sender's version";
 
 /// Precedes the number in the name of a file that was set aside.
 const MARK: &str = " (edited ";

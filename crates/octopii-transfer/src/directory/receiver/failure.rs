@@ -2,9 +2,9 @@
 
 use std::io;
 
+use crate::cause::Cause;
 use crate::error::failed_at_receiver;
 use crate::receiver::write::protection::ProtectionError;
-use crate::released_text::is_refused_by_disk;
 use crate::{EntryError, EntryOutcome, FailureReason};
 
 /// The message for a symlink that the policy does not allow.
@@ -15,9 +15,6 @@ pub(crate) const LEADS_OUTSIDE: &str = "is absolute or points outside, which a p
 #[derive(Debug, Clone)]
 pub struct EntryFailure {
     pub(crate) error: EntryError,
-    /// Whether a healthy disk refuses the entry: by its permissions, or for its name or type. The
-    /// reason in `error` cannot tell that, because released programs expect that of an I/O error.
-    is_refused: bool,
     /// Whether the sender has left the entry out by its options, or no longer has it.
     is_omitted: bool,
 }
@@ -38,18 +35,16 @@ pub(crate) fn failed(doing: &'static str) -> impl FnOnce(io::Error) -> EntryFail
             }
             _ => FailureReason::Io,
         };
-        let is_refused = matches!(
-            e.kind(),
-            Kind::PermissionDenied | Kind::InvalidFilename | Kind::InvalidInput | Kind::Unsupported
-        );
-        EntryFailure { is_refused, ..EntryFailure::new(reason, failed_at_receiver(doing, &e)) }
+        let message = failed_at_receiver(doing, &e);
+        let error = EntryError { reason, message, cause: Cause::of_disk(&e) };
+        EntryFailure { error, is_omitted: false }
     }
 }
 
 impl EntryFailure {
     /// Creates a failure that is no error of the system.
     pub fn new(reason: FailureReason, message: impl Into<String>) -> Self {
-        Self { error: EntryError::new(reason, message), is_refused: false, is_omitted: false }
+        Self { error: EntryError::new(reason, message), is_omitted: false }
     }
 
     /// Converts an error of the receiver's disk.
@@ -59,7 +54,7 @@ impl EntryFailure {
 
     /// Converts the reason for which the sender has given a file up.
     pub(crate) fn of_sender(error: EntryError) -> Self {
-        Self { is_refused: is_refused_by_disk(&error.message), is_omitted: false, error }
+        Self { error, is_omitted: false }
     }
 
     /// Converts the reason for which the manifest has no content for an entry.
@@ -78,7 +73,7 @@ impl EntryFailure {
     /// and so would stop removals for ever.
     pub(crate) fn stops_removals(&self) -> bool {
         matches!(self.error.reason, FailureReason::StorageFull | FailureReason::Io)
-            && !self.is_refused
+            && !self.error.cause.is_refused_by_disk
     }
 }
 
@@ -96,6 +91,8 @@ impl From<ProtectionError> for EntryFailure {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::directory::protocol::MAX_REASON;
+    use crate::protocol::sentences::{decode_entry_error, encode_entry_error};
 
     #[test]
     fn only_a_full_or_broken_disk_stops_removals() {
@@ -113,8 +110,12 @@ mod tests {
         ] {
             let own = failed("writing")(kind.into());
             assert_eq!(own.stops_removals(), stops, "{kind}");
+
+            // The failure of a large file passes its sender.
+            let reworded = EntryError { message: "other words".to_owned(), ..own.error };
+            let text = encode_entry_error(&reworded, MAX_REASON);
             assert_eq!(
-                EntryFailure::of_sender(own.error).stops_removals(),
+                EntryFailure::of_sender(decode_entry_error(reworded.reason, text)).stops_removals(),
                 stops,
                 "{kind} of a large file"
             );

@@ -18,7 +18,9 @@ pub(crate) fn unreadable(error: &io::Error) -> EntryError {
     } else {
         FailureReason::Unreadable
     };
-    EntryError::new(reason, format!("cannot be read: {error}"))
+    let mut unreadable = EntryError::new(reason, format!("cannot be read: {error}"));
+    unreadable.cause.os_error = error.raw_os_error();
+    unreadable
 }
 
 /// Failure of a mount point without its disk.

@@ -17,7 +17,7 @@ use crate::sender::block_source::SendSource;
 use crate::sender::source::DirFile;
 use crate::shared::SharedServiceState;
 use crate::{
-    AckLevel, Digest, EntryError, FailureReason, SourceError, TransferError, TransferPlan,
+    AckLevel, Digest, EntryError, FailureReason, Refusal, SourceError, TransferError, TransferPlan,
 };
 
 /// Estimated size of a record in a pack, without the content, in bytes.
@@ -129,10 +129,11 @@ pub(crate) async fn send_large(
         Ok(receipt) => Ok(SentFile { resumed: receipt.resumed, sent_bytes: receipt.sent_bytes }),
         Err(TransferError::SourceChanged(_)) => Err(changed()),
         Err(TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. }) => {
-            Err(EntryError::new(FailureReason::Io, refusal.to_string()))
+            let message = refusal.to_string();
+            Err(EntryError { reason: FailureReason::Io, message, cause: refusal.cause })
         }
-        Err(TransferError::StorageFull(why)) => {
-            Err(EntryError::new(FailureReason::StorageFull, why))
+        Err(TransferError::StorageFull(Refusal { message, cause, .. })) => {
+            Err(EntryError { reason: FailureReason::StorageFull, message, cause })
         }
         Err(TransferError::Source(SourceError::NotFound(_))) => Err(vanished()),
         Err(TransferError::Source(SourceError::Unreadable { error, .. })) => {

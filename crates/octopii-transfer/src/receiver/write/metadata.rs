@@ -192,7 +192,7 @@ impl FileMetadata {
 
 fn log(warnings: &Warnings, path: &Path) {
     for warning in warnings.take("".as_ref()) {
-        let message = warning.error.message;
+        let message = warning.message;
         tracing::warn!(path = %display_path(path), "the content of the file was stored, but {message}");
     }
 }

@@ -14,7 +14,6 @@ use rustix::process::{getegid, geteuid, getgroups};
 
 use super::inode::SET_GROUP_ID;
 use crate::protocol::inode::is_portable;
-use crate::released_text::LOSES_ACCESS;
 use crate::warnings::{Warnings, is_refusal};
 use crate::{FailureCode, TransferError};
 
@@ -39,13 +38,13 @@ pub(crate) struct Protection {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProtectionError {
     #[error(
-        "belongs to {}:{}, which this user cannot keep, so its owner or group {LOSES_ACCESS}: \
-         copy it as root, or as its owner in that group", .0.0, .0.1
+        "belongs to {}:{}, which this user cannot keep, so its owner or group would lose \
+         access: copy it as root, or as its owner in that group", .0.0, .0.1
     )]
     Lockout(Owner),
     #[error(
-        "belongs to user {0} in a shared sticky directory, so that user {LOSES_ACCESS} or get the \
-         new content: remove it first, or choose another name"
+        "belongs to user {0} in a shared sticky directory, so that user would lose access or get \
+         the new content: remove it first, or choose another name"
     )]
     Planted(u32),
     #[error(transparent)]

@@ -231,7 +231,7 @@ impl ChunkStorage {
                     } else {
                         String::new()
                     };
-                    return Err(TransferError::StorageFull(format!(
+                    return Err(TransferError::storage_full(format!(
                         "only {offset} bytes fit at the receiver{reserve}: free some space there"
                     )));
                 }
@@ -396,7 +396,7 @@ pub(crate) fn reserve_space(
         Some(stored) => stored.saturating_sub(temporary.stored()?),
     };
     if missing > room.saturating_sub(with.promised_space) {
-        return Err(TransferError::StorageFull(lack_of_space(missing, room, with.min_free_space)));
+        return Err(TransferError::storage_full(lack_of_space(missing, room, with.min_free_space)));
     }
     if stored.is_some() {
         return Ok(false);

@@ -7,7 +7,6 @@
 use std::net::SocketAddr;
 
 use crate::protocol::{self, OfferBody};
-use crate::released_text::is_limit_of_names;
 use crate::{FailureCode, Refusal, check_file_name};
 
 /// What the receiver of a chunk supports, as far as its refusals have shown.
@@ -107,4 +106,9 @@ pub(super) fn explain_bad_name(name: Option<&str>, refusal: Refusal) -> Refusal 
                    is longer than 240 bytes or is not valid UTF-8: update Octopii there, or \
                    send the directory that contains the file";
     Refusal::new(refusal.code, message)
+}
+
+/// Returns whether version 0.1.0 has refused a name for its length or its encoding.
+fn is_limit_of_names(message: &str) -> bool {
+    message.contains("NUL") || message.contains("longer than 240")
 }

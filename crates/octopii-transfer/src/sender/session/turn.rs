@@ -6,7 +6,6 @@ use std::time::Duration;
 use octopii_transport::{Connection, StreamKind};
 use tokio::time::Instant;
 
-use crate::released_text::is_still_storing;
 use crate::shared::SharedServiceState;
 use crate::{TransferError, TransferPlan};
 
@@ -41,7 +40,7 @@ impl SlotWait {
         // After an early acknowledgement, a chunk is no longer in flight, but still has its slot.
         let is_storing = matches!(
             busy,
-            TransferError::Refused { refusal, .. } if is_still_storing(&refusal.message)
+            TransferError::Refused { refusal, .. } if refusal.cause.is_still_storing
         );
         if is_storing || queues.iter().any(|queue| queue.in_flight() > 0) {
             self.served = Instant::now();

@@ -169,6 +169,7 @@ async fn run(seed: u64) {
         let report =
             a.send_archive(&b, |plan| plan.with(|it| it.set_retries(100))).await.expect(&context);
         assert_eq!(report.failures, [], "{context}");
+        assert_eq!(report.warnings, []);
         assert_same(&snapshot(&a.tree()), &snapshot(&copy), &context);
         let again = a.send_archive(&b, |plan| plan).await.expect(&context);
         assert_eq!((again.stored, again.removed, again.failed), (0, 0, 0), "{context}");

@@ -24,7 +24,11 @@ use crate::sending::{Adjust, Sending, plan_for};
 const ACL: &str = "system.posix_acl_access";
 
 fn errors(report: &TreeReport) -> Vec<(String, FailureReason)> {
-    report.errors().map(|entry| (entry.path.display().to_string(), entry.error.reason)).collect()
+    report
+        .failures
+        .iter()
+        .map(|entry| (entry.path.display().to_string(), entry.error.reason))
+        .collect()
 }
 
 fn nodes(adjust: impl FnOnce(TreeInbox) -> TreeInbox) -> (Node, Node) {
@@ -56,7 +60,7 @@ async fn dangerous_metadata_needs_privilege() {
     ];
     assert_eq!(errors(&report), refused[..=usize::from(has_device)]);
     assert!(
-        report.warnings().any(|warning| warning.error.message.starts_with("set-id bits")),
+        report.warnings.iter().any(|warning| warning.message.starts_with("set-id bits")),
         "{report:?}"
     );
     let seen = snapshot(&copy);
@@ -72,6 +76,7 @@ async fn dangerous_metadata_needs_privilege() {
     b.open_trees(|inbox| inbox.delete(true).privileged(true));
     let report = a.send_archive(&b, |plan| plan).await.unwrap();
     assert_eq!((report.sent_bytes, &report.failures), (0, &vec![]), "only metadata has changed");
+    assert_eq!(report.warnings, []);
     assert_same(&snapshot(&tree), &snapshot(&copy), "privileged");
 }
 

@@ -36,6 +36,7 @@ async fn deepest_directory_is_sent_and_removed() {
     let options = || tree_plan("tree").with(|it| it.set_delete(true));
     let report = a.transfer.send_tree(b.addr(), a.tree(), options()).await.unwrap();
     assert_eq!((super::counts(&report), report.failures), ((2, 0, 257, 0), vec![]));
+    assert_eq!(report.warnings, []);
     for (name, content) in &files {
         let at = Path::new("tree").join(&path).join(name);
         let (file, mut read) =

@@ -29,15 +29,15 @@ async fn refused_attributes_are_one_warning() {
         let received = b.open_trees(|inbox| inbox);
         let report = a.send_tree(&b).await.unwrap();
         assert_eq!(
-            (counts(&report), report.is_complete(), report.errors().count()),
+            (counts(&report), report.is_complete(), report.failures.len()),
             ((2, 0, 2, 0), true, 0)
         );
-        let warnings: Vec<_> = report.warnings().map(|entry| entry.error.message.clone()).collect();
+        let warnings: Vec<_> = report.warnings.iter().map(|it| it.message.clone()).collect();
         assert_eq!(
             warnings,
             [format!("the receiver cannot set mode or time: {kind}; the same applies to 3 more")]
         );
-        assert_eq!(next_event(&received).await.report.failures, report.failures);
+        assert_eq!(next_event(&received).await.report.warnings, report.warnings);
         assert_eq!(fs::read(b.inbox().join("tree/d/small")).unwrap(), b"small");
         assert!(fs::read(b.inbox().join("tree/large")).unwrap() == content(1_500_000));
     }
@@ -48,7 +48,7 @@ async fn refused_attributes_are_one_warning() {
 async fn other_errors_of_attributes_are_failures() {
     let (a, b) = nodes(&Limited { refuses: Some(ErrorKind::StorageFull), ..Limited::default() });
     let report = a.send_tree(&b).await.unwrap();
-    assert_eq!((counts(&report), report.warnings().count()), ((0, 0, 0, 4), 0));
+    assert_eq!((counts(&report), report.warnings.len()), ((0, 0, 0, 4), 0));
 }
 
 fn set_time(a: &Node, path: &str, milliseconds: u64) {

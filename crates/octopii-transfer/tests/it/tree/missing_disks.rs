@@ -59,7 +59,7 @@ async fn mirrored_disk() -> (Node, Node, Arc<Tables>, PathBuf) {
 }
 
 fn failed_paths(report: &TreeReport) -> Vec<&str> {
-    report.errors().map(|entry| entry.path.to_str().unwrap()).collect()
+    report.failures.iter().map(|entry| entry.path.to_str().unwrap()).collect()
 }
 
 #[simulated]

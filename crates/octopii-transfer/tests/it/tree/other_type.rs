@@ -87,6 +87,7 @@ async fn other_types_are_replaced_only_with_removal() {
         let options = options.with(|it| it.set_delete(true));
         let report = a.transfer.send_tree(b.addr(), &tree, options).await.unwrap();
         assert_eq!((report.stored, report.failures), (3, vec![]));
+        assert_eq!(report.warnings, []);
     }
     assert_eq!((super::read_tree(&copy), names(&outside)), (super::read_tree(&tree), vec![]));
 }

@@ -78,6 +78,7 @@ async fn removal_is_limited_to_unlisted_files() {
     put(&a.tree(), "new", b"new");
     let (report, removed) = send(&a, &b).await.unwrap();
     assert_eq!((counts(&report), report.failures), ((1, 3, 3, 0), vec![]));
+    assert_eq!(report.warnings, []);
     let gone = ["gone", "gone/link", "gone/x", "gone/x/1", "gone/x/2", "gone/y"];
     let others = ["\u{1}odd", "b", "d/2", "d/theirs", "link"];
     let expected = gone.into_iter().chain(others).map(str::to_owned).collect();
@@ -247,6 +248,7 @@ async fn mount_points_are_not_removed() {
     let (report, removed) = send(&a, &b).await.unwrap();
     assert_eq!(failures(&report), [("mounted".to_owned(), FailureReason::NameConflict)]);
     assert_eq!((foretold.failures, foretold.removed), (report.failures, report.removed));
+    assert_eq!(foretold.warnings, report.warnings);
     assert_eq!(removed, ["x", "x/deep", "x/deep/precious", "x/y"].map(str::to_owned).into());
     assert!(b.inbox().join("tree/mounted/precious").exists());
 }

@@ -65,6 +65,7 @@ async fn directory_arrives_unchanged_and_is_sent_once() {
     let files = create_files(&a) as u64;
     let report = a.send_tree(&b).await.unwrap();
     assert_eq!(report.failures, []);
+    assert_eq!(report.warnings, []);
     assert_eq!(counts(&report), (files, 0, 7, 0));
     assert!(report.is_complete());
     let mut wanted = read_tree(&a.tree());
@@ -262,6 +263,7 @@ async fn read_only_directories_are_updated() {
     chmod(&a.tree().join("d"), 0o555);
     let report = a.send_tree(&b).await.unwrap();
     assert_eq!((counts(&report), report.failures), ((1, 1, 2, 0), vec![]));
+    assert_eq!(report.warnings, []);
     let mode = |path| fs::metadata(b.inbox().join(path)).unwrap().permissions().mode() & 0o7777;
     assert_eq!((mode("tree/d"), mode("tree/d/f")), (0o550, 0o440));
 }

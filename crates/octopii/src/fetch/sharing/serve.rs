@@ -12,8 +12,7 @@ use futures_util::{Stream, StreamExt};
 use octopii_rpc::{Code, Context, Status};
 use octopii_transfer::internal::{CopyLinks, MissingDisks};
 use octopii_transfer::{
-    ChunkSource, Digest, FailureCode, Refusal, SharedDir, Source, Transfer, TransferError,
-    TransferPlan, encode_name,
+    ChunkSource, Digest, SharedDir, Source, Transfer, TransferError, TransferPlan, encode_name,
 };
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{Endpoint, Executor, PeerIdentity, Right};
@@ -30,8 +29,9 @@ use crate::fetch::message::{
     FetchProgress, LIST, Requested, SharedFile, SharedKind, refusal_status,
 };
 use crate::fetch::pull::{
-    Changes, PULL, PULL_CHANGING, PullEvent, PullRequest, Summary, WATCH, WatchRequest,
+    Changes, PULL, PULL_CHANGING, PullEvent, PullRequest, WATCH, WatchRequest,
 };
+use crate::fetch::summary::Summary;
 use crate::service::builtins::BuiltinRouter;
 use crate::service::slots::{RequestSlot, RequestSlots};
 
@@ -321,13 +321,9 @@ impl ShareServer {
         let noted = Arc::clone(&is_mixed);
         plan.on_mixed(Arc::new(move || noted.store(true, Ordering::Relaxed)));
         let sent = self.transfer.execute(source, vec![caller], plan).await.pop();
-        let mut summary = Summary::of(
-            &sent.ok_or(TransferError::ShuttingDown)?.or_else(TransferError::into_receipt)?,
-        );
-        if is_mixed.load(Ordering::Relaxed) {
-            summary.set_mixed();
-        }
-        Ok(summary)
+        let receipt =
+            sent.ok_or(TransferError::ShuttingDown)?.or_else(TransferError::into_receipt)?;
+        Ok(Summary::encode(&receipt, is_mixed.load(Ordering::Relaxed)))
     }
 
     /// Waits until this node can open streams on the connection of the caller. That can take a
@@ -545,9 +541,7 @@ fn transfer_status(error: TransferError, requested: &Requested) -> Status {
         (TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. }, _) => {
             refusal_status(&refusal)
         }
-        (TransferError::StorageFull(message), _) => {
-            refusal_status(&Refusal::new(FailureCode::StorageFull, message))
-        }
+        (TransferError::StorageFull(refusal), _) => refusal_status(&refusal),
         (error, _) => Status::new(Code::Aborted, error.to_string()),
     }
 }

@@ -110,7 +110,7 @@ pub(crate) fn outcome(ended: Result<Option<&TreeReport>, &TransferError>) -> Res
         Err(TransferError::Incomplete(report)) => Ok(Some(&**report)),
         other => other,
     };
-    match ended.map(|report| report.and_then(|report| report.errors().next())) {
+    match ended.map(|report| report.and_then(|report| report.failures.first())) {
         Ok(None) => Ok(()),
         Ok(Some(entry))
             if matches!(entry.error.reason, FailureReason::StorageFull | FailureReason::Limit) =>

@@ -21,8 +21,12 @@ use crate::directory::receiver::target_dir::TargetDir;
 use crate::receiver::write::archived::ArchiveRules;
 use crate::receiver::write::inode::SET_GROUP_ID;
 use crate::receiver::write::protection::STICKY;
-use crate::released_text::NOT_PRUNED;
 use crate::{EntryOutcome, Existing, FailureReason, TransferError};
+
+/// The warning about a resumed directory under the policies `skip` and `refuse`. Version 0.1.6
+/// matches it byte for byte, to print it.
+const NOT_PRUNED: &str =
+    "nothing is deleted from an existing directory under `--existing skip` or `refuse`";
 
 /// What its directory knows about an entry.
 #[derive(Debug, Clone, Copy)]

@@ -7,8 +7,12 @@ use super::{Action, EntryPlace};
 use crate::directory::receiver::edited_files::await_later_time;
 use crate::directory::receiver::failure::EntryFailure;
 use crate::directory::receiver::manifest::ListedKind;
-use crate::released_text::KEPT;
 use crate::{Existing, FailureReason};
+
+/// The warning about an entry that is kept under the policy `skip`, behind its name. Version 0.1.6
+/// matches it byte for byte, to print it.
+const KEPT: &str = "differs from its source in size or time, and was kept, because the receiver \
+    skips existing files";
 
 /// Returns the action that keeps an existing entry, if `action` would replace the entry against the
 /// policy.

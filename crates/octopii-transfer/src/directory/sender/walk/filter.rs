@@ -14,7 +14,6 @@ use crate::directory::protocol::ManifestEntry;
 use crate::directory::sender::followed_links::BrokenLink;
 use crate::directory::sender::view_error::ViewError;
 use crate::protocol::name::is_own_name;
-use crate::released_text::OWN_COPY;
 use crate::{EntryError, FailureReason};
 
 impl SourceWalk {
@@ -51,7 +50,7 @@ impl SourceWalk {
             && self.destination != UNKNOWN
             && status.as_ref().is_ok_and(|found| mark(&found.attributes) == self.destination)
         {
-            self.warnings.add(path, OWN_COPY);
+            self.warnings.add_own_copy(path);
             return Err(WalkError::Excluded);
         }
         if may_wait
