@@ -8,7 +8,6 @@ use crate::digest::checksum;
 use crate::directory::protocol as tree;
 use crate::protocol::blocks::compression::{Compressor, Decompressor};
 use crate::protocol::blocks::difference::{BlockDifference, BlockPart, PartSource};
-use crate::protocol::blocks::references;
 use crate::protocol::blocks::signatures::{self, Piece, PieceSize, SignRequest};
 use crate::protocol::blocks::zero_pages::ZeroPageMap;
 use crate::protocol::framing::HEADER_LEN;
@@ -30,14 +29,13 @@ pub fn message(data: &[u8]) {
     let same = |again: Vec<u8>| assert_eq!(again[HEADER_LEN..], *body, "{:?}", header.tag);
     match header.tag {
         Tag::Offer => {
-            for version in [protocol::VERSION, protocol::EXTENDED_VERSION] {
-                let Ok(offer) = protocol::decode_offer(version, body) else { continue };
+            if let Ok(offer) = protocol::decode_offer(body) {
                 assert!(
                     offer.block_size.is_power_of_two()
                         && protocol::CHECKPOINT.is_multiple_of(offer.block_size.into())
                 );
                 assert_eq!(
-                    protocol::decode_offer(version, &protocol::offer(&offer)[HEADER_LEN..]),
+                    protocol::decode_offer(&protocol::offer(&offer)[HEADER_LEN..]),
                     Ok(offer)
                 );
             }
@@ -100,9 +98,6 @@ pub fn message(data: &[u8]) {
         Tag::Data | Tag::Content | Tag::Repair | Tag::Compressed => {}
         Tag::Sparse => sparse(body),
         Tag::SparseContent => sparse(body),
-        // Only version 0.1.0 reads this message.
-        Tag::Pieces => {}
-        Tag::References => parts(body),
         Tag::Sign => {
             if let Ok(request) = SignRequest::decode(body, OLDER_LEN) {
                 assert!(
@@ -155,20 +150,6 @@ fn sparse(body: &[u8]) {
     // A page that is marked as content can still contain only zeroes.
     let again = ZeroPageMap::of(&whole);
     assert!(again.is_some_and(|again| again.content_len() <= pages.content_len()));
-}
-
-/// Decodes the parts of a block with references: offset, length, number of parts, parts and
-/// content.
-fn parts(body: &[u8]) {
-    let Some((len, rest)) = body.get(8..).and_then(<[u8]>::split_first_chunk) else { return };
-    let Some((count, rest)) = rest.split_first_chunk() else { return };
-    let end = usize::from(u16::from_le_bytes(*count)) * protocol::PART;
-    let Some((encoded, content)) = rest.split_at_checked(end) else { return };
-    let len = u32::from_le_bytes(*len);
-    let sent = content.len().saturating_sub(protocol::DATA_SUFFIX);
-    let Ok(parts) = references::decode_parts(encoded, len, sent, OLDER_LEN) else { return };
-    assert_eq!(parts.iter().map(|part| u64::from(part.len)).sum::<u64>(), u64::from(len));
-    assert_within_limits(&parts);
 }
 
 /// Decodes and composes a difference: offset, table and literals.
@@ -294,14 +275,13 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
         ack: Some(protocol::AckLevel::Received),
         compressed: false,
         stored: Some(3),
-        extension: Some(protocol::OfferExtension {
+        extension: protocol::OfferExtension {
             attributes: Some((0o644, octopii_vfs::Timestamp { seconds: 1, nanoseconds: 2 })),
             sample: Some(digest),
-            references: true,
             differences: true,
             no_replace: true,
             source_mode: true,
-        }),
+        },
         inode: Some(protocol::inode::Inode {
             mode: 0o4755,
             modified: octopii_vfs::Timestamp::default(),
@@ -317,7 +297,6 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
         shares: true,
         decompresses: true,
         exists: false,
-        lists_older: true,
         older_len: Some(9),
         older_sample: Some(digest),
         have,
@@ -330,11 +309,8 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
         &[1; 4224],
     );
     let packed = BlockDifference { literals: vec![1; 20].into(), ..difference.clone() };
-    let reference =
-        [&[9; 8][..], &[99, 0, 0, 0, 1, 0], &[0; 8], &[99, 0, 0, 0], &digest.0].concat();
     let encodings = relay::RelayEncodings { compressed: true, references: true };
     let messages = [
-        protocol::framing::message(Tag::References, |out| out.extend(reference)),
         SignRequest::new(1, PieceSize::MEDIUM, vec![5..9000, 70_000..80_000], OLDER_LEN).encode(),
         signatures::signatures(&pieces),
         [protocol::difference_start(9, &difference), vec![1; 96], digest.0.to_vec()].concat(),

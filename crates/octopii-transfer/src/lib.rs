@@ -75,6 +75,8 @@ pub mod fuzzing;
 mod id;
 #[doc(hidden)]
 pub mod internal;
+mod old_data;
+mod older_peer;
 mod plan;
 mod protocol;
 mod receipt;

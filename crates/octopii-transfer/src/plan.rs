@@ -229,9 +229,9 @@ options! {
     /// as unchanged. The link is durable at the end of the transfer. The older copies never change.
     ///
     /// A push accepts only `../NAME`, for a directory that this sender could update under that
-    /// name. A receiver before version 0.1.2 refuses the option. A fetch accepts any local path.
-    /// As with rsync, that can also be the directory that contains an older copy of the same name,
-    /// relative to the directory that contains the new copy. Default: none.
+    /// name. A fetch accepts any local path. As with rsync, that can also be the directory that
+    /// contains an older copy of the same name, relative to the directory that contains the new
+    /// copy. Default: none.
     link_dest(&) set_link_dest: Vec<PathBuf> = Vec::new();
 
     /// Whether [`delete`](Self::delete) removes everything if the source is empty, as is the mount
@@ -354,8 +354,8 @@ impl TransferPlan {
 
     /// Sets the callback for metadata-only updates. It runs for each entry of a directory, and for
     /// a pushed file, if only the mode, time, owner or attributes change, or would change in a dry
-    /// run. Such an entry also has the outcome `Unchanged`. The time of a directory does not count,
-    /// and a receiver before version 0.1.2 reports nothing. The callback must return quickly.
+    /// run. Such an entry also has the outcome `Unchanged`. The time of a directory does not count.
+    /// The callback must return quickly.
     pub fn on_corrected(&mut self, callback: OnPath) -> &mut Self {
         self.on_corrected = Some(callback);
         self

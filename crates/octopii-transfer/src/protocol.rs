@@ -35,9 +35,8 @@ pub(crate) use self::outcome::{
     decode_warning, done, fail, progress, query, refuse, status, warning,
 };
 pub(crate) use self::tags::{
-    CHECKPOINT, COUNT, DATA_PREFIX, DATA_SUFFIX, EXTENDED_VERSION, LENGTH, MAX_BLOCK, MAX_MAP,
-    MAX_META, MAX_NAME_FIELD, MAX_PARTS, MAX_PURPOSE, PART, PIECES_AT_ONCE, Tag, VERSION,
-    WORTHWHILE,
+    CHECKPOINT, DATA_PREFIX, DATA_SUFFIX, LENGTH, MAX_BLOCK, MAX_MAP, MAX_META, MAX_NAME_FIELD,
+    MAX_PURPOSE, OFFER_VERSION, Tag, VERSION, WORTHWHILE,
 };
 
 /// Maximum number of requests for damaged blocks in one transfer.

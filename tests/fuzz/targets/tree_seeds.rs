@@ -18,7 +18,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let entry = 1u64.to_le_bytes();
     let content = [&entry[..], &[0], &[7; 32], &3u32.to_le_bytes(), b"abc"].concat();
     let given_up = [&entry[..], &[1], &reason].concat();
-    let open = [&[1][..], &[1; 16], &[2; 32], &[4, 4], &2u32.to_le_bytes(), b"treenameme"].concat();
+    let open =
+        [&[129][..], &[1; 16], &[2; 32], &[4, 4, 2, 0, 0, 0], b"treenameme", &[3; 64]].concat();
     let attribute = [&[6][..], b"user.a", &1u32.to_le_bytes(), b"v"].concat();
     let inode = [&[0xed, 0x09][..], &time, &[0; 8], &[1, 0], &attribute].concat();
     let archived = |entry: &[u8], flags: u8| [entry, &[flags], &inode].concat();
@@ -26,7 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let hard_link = [&[7, 1, b'h'][..], &entry, &[3, 0], b"d/f"].concat();
     let device = [&[8, 1, b'n', 3][..], &[1; 8], &inode].concat();
     let messages: [(u8, Vec<u8>); 18] = [
-        (17, [entry, entry].concat()),
+        (18, [&entry[..], &(2u64 << 20).to_le_bytes(), &[0xa4, 1], &time, &[0]].concat()),
         (
             16,
             page(&[

@@ -73,14 +73,14 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
                 assert_eq!(protocol::decode_results(&again[HEADER_LEN..]).ok(), Some(outcomes));
             }
         }
-        Tag::Grown | Tag::Saved => {
-            if let Ok(version) = protocol::decode_new_version(tag, &Bytes::copy_from_slice(body)) {
+        Tag::Saved => {
+            if let Ok(version) = protocol::decode_new_version(&Bytes::copy_from_slice(body)) {
                 assert_eq!(&protocol::new_version(&version)[..], message);
             }
         }
         Tag::End => {
-            if let Ok((entries, manifest, is_complete)) = protocol::decode_end(body) {
-                assert_eq!(&protocol::end(entries, manifest, is_complete)[..], message);
+            if let Ok((entries, manifest, true)) = protocol::decode_end(body) {
+                assert_eq!(&protocol::end(entries, manifest)[..], message);
             }
         }
         Tag::Done => {
@@ -174,7 +174,7 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
                 !crate::protocol::decode_warning(body)
                     .unwrap_or_default()
                     .contains(char::is_control)
-            )
+            );
         }
         Tag::Alive => {
             if let Ok(works) = protocol::decode_alive(body) {

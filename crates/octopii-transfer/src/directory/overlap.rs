@@ -16,9 +16,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use octopii_vfs::{Attributes, RealVfs, Vfs, VfsDir, read_file};
+use octopii_vfs::{Attributes, RealVfs, Vfs, read_file};
 
-use super::protocol::{GreetingMessage, MAX_MARKS, OriginHash, TreeOrigin, directory_mark};
+use super::protocol::{GreetingMessage, MAX_MARKS};
 use crate::{Digest, Exclude, FailureCode, TransferError, TransferPlan, display_path};
 
 /// Mark of a directory that cannot be opened. It matches no other one.
@@ -31,8 +31,6 @@ const IN_DESTINATION: &str =
 #[derive(Debug, Default)]
 pub(crate) struct SourceOverlap {
     source: Option<u64>,
-    /// The source in the origin of a sender that states no marks. It repeats on cloned machines.
-    origin: Option<OriginHash>,
     /// Path of the destination below the source, if it is there.
     inside: Option<PathBuf>,
     /// Mark of a directory that the sender must not list.
@@ -40,11 +38,6 @@ pub(crate) struct SourceOverlap {
 }
 
 impl SourceOverlap {
-    /// Returns what is known without a greeting.
-    pub(crate) fn of_origin(origin: Option<TreeOrigin>) -> Self {
-        Self { origin: origin.map(|origin| origin.directory), ..Self::default() }
-    }
-
     /// Fails if a source lies in the destination at `path`, or is certain to contain it. Blocks.
     pub(crate) fn check(
         vfs: &dyn Vfs,
@@ -69,12 +62,7 @@ impl SourceOverlap {
         let is_whole = source.is_some_and(|source| place.whole.contains(&source));
         let destination =
             own.iter().copied().find(|it| *it != UNKNOWN || !is_whole).unwrap_or(UNKNOWN);
-        Ok(Self {
-            source,
-            origin: None,
-            inside: below(source.as_slice()).map(Path::to_owned),
-            destination,
-        })
+        Ok(Self { source, inside: below(source.as_slice()).map(Path::to_owned), destination })
     }
 
     /// Like [`check`](Self::check), for a receiver that allows every overlap. It still never
@@ -89,7 +77,7 @@ impl SourceOverlap {
             Some(mark) if inside.is_none() => *mark,
             _ => UNKNOWN,
         };
-        Self { source, origin: None, inside, destination }
+        Self { source, inside, destination }
     }
 
     /// Fails if the directory at `path` in the source is the destination.
@@ -97,11 +85,10 @@ impl SourceOverlap {
         if self.inside.as_deref() == Some(path) { Err(lies_inside(path)) } else { Ok(()) }
     }
 
-    /// Returns whether the directory at `path` is the source. After a bind mount, the directories
-    /// above the source do not show that it lies in the destination. Blocks.
-    pub(crate) fn is_source(&self, base: &dyn VfsDir, path: &Path, dir: &Attributes) -> bool {
+    /// Returns whether `dir` is the source. After a bind mount, the directories above the source
+    /// do not show that it lies in the destination.
+    pub(crate) fn is_source(&self, dir: &Attributes) -> bool {
         self.source.is_some_and(|source| source == mark(dir))
-            || self.origin.is_some_and(|origin| directory_mark(base, path) == Some(origin))
     }
 }
 
@@ -130,14 +117,7 @@ pub(crate) fn greet(
         if plan.delete { whole.take(MAX_MARKS - marks.len()).collect() } else { Vec::new() };
     let sends_digests = plan.exclude.protected().is_ok();
     let reports_corrections = plan.on_corrected.is_some();
-    GreetingMessage {
-        reports_corrections,
-        sends_digests,
-        can_omit_digests: true,
-        can_describe_source: true,
-        marks,
-        whole,
-    }
+    GreetingMessage { reports_corrections, sends_digests, can_describe_source: true, marks, whole }
 }
 
 /// Returns the marks of the directory at `path` and of those above it. `path` has no symbolic

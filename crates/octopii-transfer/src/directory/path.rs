@@ -8,9 +8,6 @@ pub(crate) const MAX_NAME: usize = 255;
 /// Maximum depth of nested directories. No deeper one has a path within [`MAX_DIRECTORY_PATH`].
 pub(crate) const MAX_DEPTH: usize = 2048;
 
-/// Maximum depth for a receiver of version 0.1.0, which ends the transfer at a deeper directory.
-pub(crate) const EARLIER_MAX_DEPTH: usize = 128;
-
 /// Maximum length of the path of a directory from the root, in bytes. It is the limit of the
 /// kernel.
 pub(crate) const MAX_DIRECTORY_PATH: usize = 4095;

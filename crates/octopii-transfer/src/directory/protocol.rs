@@ -42,6 +42,7 @@ use self::version::MAX_SAVED;
 pub(crate) use self::version::{NewFileVersion, SavedVersion, decode_new_version, new_version};
 use super::path::MAX_NAME;
 use super::report::OutcomeCounts;
+use crate::older_peer::OLDER_SENDER;
 use crate::plan::{MAX_LINK_DEST, MAX_LINK_DESTS};
 pub(crate) use crate::protocol::decode_refusal;
 use crate::protocol::framing::{
@@ -82,15 +83,14 @@ const FLAG_COMPRESSED: u8 = 8;
 const FLAG_MAX_DELETE: u8 = 16;
 const FLAG_ORIGIN: u8 = 128;
 const FLAG_EXTENDED: u8 = 32;
-/// Options follow that a receiver must not ignore. Versions before 0.1.2 refuse this flag, and
-/// later ones refuse an unknown option.
+/// Options follow that a receiver must not ignore. It refuses an unknown option.
 const FLAG_OPTIONS: u8 = 64;
 const OPTION_LINK_DEST: u8 = 1;
 const MAX_OPTIONS: usize = 2 + MAX_LINK_DESTS * (3 + MAX_LINK_DEST);
 
 /// Flag of the ready message: packs can be compressed.
 const FLAG_DECOMPRESSES: u8 = 1;
-/// Flag of the ready message: the receiver wants the order of rsync. Earlier senders refuse it.
+/// Flag of the ready message: the receiver wants the order of rsync.
 const FLAG_DIRECTORIES_LAST: u8 = 2;
 
 messages! {
@@ -112,7 +112,6 @@ messages! {
         Unpack = 14: UNPACK_FIXED..=UNPACK_FIXED + RECORDS * 8,
         Exclude = 15: 1..=Exclude::MAX_LEN,
         ExtendedPage = 16: 3..=2 + PAGE_BYTES + MAX_EXTENDED_ENTRY,
-        Grown = 17: 16..=16,
         Saved = 18: 31..=MAX_SAVED,
         Warning = 20: 5..=2 + MAX_REMOVED + MAX_NOT_DONE,
         Unlisted = 21: 2..=PAGE_BYTES + MAX_FIRST_PATH,
@@ -135,22 +134,18 @@ pub(crate) struct OpenMessage {
     /// Identifies the source. By default, a sender can update only directories from the same
     /// source.
     pub(crate) source: [u8; 32],
-    /// Receivers of version 0.1.0 refuse its flag. With it, both sides know warnings, growth and
-    /// deep directories.
-    pub(crate) origin: Option<TreeOrigin>,
+    pub(crate) origin: TreeOrigin,
     /// Whether file entries contain digests.
     pub(crate) checksum: bool,
     /// Whether the receiver removes everything that the manifest does not contain.
     pub(crate) delete: bool,
-    /// Maximum number of entries to remove. Receivers of version 0.1.0 refuse its flag, and so
-    /// never ignore it.
+    /// Maximum number of entries to remove.
     pub(crate) max_delete: Option<u64>,
     /// Whether this is a dry run.
     pub(crate) dry_run: bool,
     /// Whether the sender can compress packs.
     pub(crate) compressed: bool,
-    /// Whether the sender uses extended pages, and accepts early removals. Receivers of version
-    /// 0.1.0 refuse its flag.
+    /// Whether the sender uses extended pages. Removal needs them.
     pub(crate) is_extended: bool,
     pub(crate) purpose: String,
     pub(crate) name: Vec<u8>,
@@ -224,7 +219,7 @@ pub(crate) fn opening(open: &OpenMessage) -> Bytes {
         (open.dry_run, FLAG_DRY_RUN),
         (open.compressed, FLAG_COMPRESSED),
         (open.max_delete.is_some(), FLAG_MAX_DELETE),
-        (open.origin.is_some(), FLAG_ORIGIN),
+        (true, FLAG_ORIGIN),
         (open.is_extended, FLAG_EXTENDED),
         (!open.link_dest.is_empty(), FLAG_OPTIONS),
     ]);
@@ -242,7 +237,7 @@ pub(crate) fn opening(open: &OpenMessage) -> Bytes {
             ],
         );
         put(out, &[&purpose.as_bytes(), name, &&meta[..], &open.max_delete]);
-        open.origin.iter().for_each(|origin| origin.put(out));
+        open.origin.put(out);
         Some(open.link_dest.len() as u16).filter(|count| *count > 0).put(out);
         for dir in open.link_dest.iter().map(|dir| dir.as_os_str().as_bytes()) {
             put(out, &[&OPTION_LINK_DEST, &(dir.len() as u16), &dir]);
@@ -326,9 +321,9 @@ pub(crate) fn advice(text: &str) -> Bytes {
     encode(Tag::Advice, &[&text.as_bytes()])
 }
 
-/// Encodes the end of the manifest. `is_complete` is whether the manifest is complete.
-pub(crate) fn end(entries: u64, manifest: Digest, is_complete: bool) -> Bytes {
-    encode(Tag::End, &[&entries, &manifest, &u8::from(!is_complete)])
+/// Encodes the end of the manifest, without flags. The pages have marked each incomplete directory.
+pub(crate) fn end(entries: u64, manifest: Digest) -> Bytes {
+    encode(Tag::End, &[&entries, &manifest, &0_u8])
 }
 
 pub(crate) fn done(counts: &OutcomeCounts, manifest: Digest) -> Bytes {
@@ -361,6 +356,10 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<OpenMessage, Malformed> {
     decode(body, |r| {
         let flags = r.u8()?;
         let has = |flag: u8| flags & flag != 0;
+        if !has(FLAG_ORIGIN) || (has(FLAG_DELETE) && !has(FLAG_EXTENDED)) {
+            return Err(Malformed(&OLDER_SENDER));
+        }
+
         let id = TransferId(r.u128()?);
         let source = r.array()?;
         let purpose = r.u8()? as usize;
@@ -386,7 +385,7 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<OpenMessage, Malformed> {
             name: r.take(name)?.to_vec(),
             meta: Bytes::copy_from_slice(r.take(meta)?),
             max_delete: has(FLAG_MAX_DELETE).then(|| r.u64()).transpose()?,
-            origin: has(FLAG_ORIGIN).then(|| TreeOrigin::read(r)).transpose()?,
+            origin: TreeOrigin::read(r)?,
             link_dest: match has(FLAG_OPTIONS) {
                 true => r.list(
                     1..=MAX_LINK_DESTS,

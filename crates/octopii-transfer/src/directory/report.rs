@@ -94,11 +94,6 @@ impl OutcomeLog {
         }
     }
 
-    /// Returns whether the other side counts every entry.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.unlisted == 0
-    }
-
     pub(crate) fn settle_unlisted(&mut self, path: &std::path::Path, why: &EntryError) {
         self.unlisted += 1;
         self.omitted += u64::from(why.reason == FailureReason::Vanished);

@@ -112,9 +112,7 @@ impl OutgoingContent for RelayedContent {
         context.stored.describe(receiver, offer);
         offer.block_size = context.block_size;
         offer.relay = Some(context.key);
-        if let Some(extension) = &mut offer.extension {
-            extension.differences = context.digests.size() > WORTHWHILE;
-        }
+        offer.extension.differences = context.digests.size() > WORTHWHILE;
         // If a node appears under several addresses, it cannot resume: each of its transfers would
         // replace the others.
         let is_listed_once = context.plan().connected(self.i, receiver);

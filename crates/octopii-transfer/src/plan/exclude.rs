@@ -20,8 +20,7 @@ pub use self::selection::Depth;
 use self::selection::Selection;
 use crate::TransferError;
 
-/// Start of a line with a pattern for directories to search. For version 0.1.0, such a line is a
-/// comment.
+/// Start of a line with a pattern for directories to search.
 const SEARCH: &str = "#octopii:search ";
 
 /// Maximum number of stars in a pattern. At 64, gix-glob gives up and reports no match.
@@ -63,15 +62,14 @@ impl Exclude {
             if line.trim().is_empty() || line.starts_with('#') {
                 continue;
             }
-            let line = portable(line);
-            match parse(&line) {
+            match parse(line) {
                 Ok(rule) if !prefix.is_empty() => self.rules.push(rule, RuleEffect::Search),
                 Ok(rule) if rule.is_negative() => self.rules.push(rule, RuleEffect::Include),
                 Ok(rule) => self.rules.push(rule, RuleEffect::Exclude),
                 Err(defect) => self.defect = self.defect.or(Some(defect)),
             }
             self.text.push_str(prefix);
-            self.text.push_str(&line);
+            self.text.push_str(line);
             // The space keeps a carriage return of the pattern apart from the end of the line.
             self.text.push_str(if line.ends_with('\r') { " \n" } else { "\n" });
         }
@@ -214,21 +212,6 @@ fn trim_spaces(line: &str) -> &str {
     let trimmed = line.trim_end_matches(' ');
     let backslashes = trimmed.len() - trimmed.trim_end_matches('\\').len();
     &line[..line.len().min(trimmed.len() + backslashes % 2)]
-}
-
-/// Returns an equal pattern without `***` and `/**` alone. Receivers of version 0.1.0 match fewer
-/// files with these, and would remove the others.
-fn portable(line: &str) -> String {
-    let (negation, pattern) = line.split_at(usize::from(line.starts_with('!')));
-    let parts = pattern.split('/').map(|part| {
-        match part.len() > 2 && part.bytes().all(|byte| byte == b'*') {
-            true => "**",
-            false => part,
-        }
-    });
-    let pattern = parts.collect::<Vec<_>>().join("/");
-    let is_everything = matches!(&*pattern, "/**" | "/**/");
-    format!("{negation}{}", &pattern[usize::from(is_everything)..])
 }
 
 /// Parses a pattern. Git accepts an invalid one and never matches it, which would hide a mistake.
@@ -375,12 +358,29 @@ mod tests {
         }
     }
 
-    /// Receivers of version 0.1.0 read the text with another parser.
     #[test]
     fn text_has_only_plain_patterns() {
         let mut exclude = Exclude::default();
         exclude.add("\u{feff}*.key\r\n# comment\r\n\r\na/***/b  \r\n!/**/\r");
-        assert_eq!(exclude.as_text(), "*.key\na/**/b\n!**/\n");
+        assert_eq!(exclude.as_text(), "*.key\na/***/b\n!/**/\n");
+    }
+
+    /// A receiver of version 0.1.6 replaces the first pattern of each pair with the second.
+    #[test]
+    fn redundant_stars_and_slashes_change_no_match() {
+        let pairs = [("a/***/b", "a/**/b"), ("***/b", "**/b"), ("/**", "**"), ("/**/", "**/")];
+        for (written, short) in pairs {
+            let mut first = Exclude::default();
+            first.add(written);
+            let mut second = Exclude::default();
+            second.add(short);
+            for path in ["a", "b", "a/b", "a/x/b", "a/x/y/b", "x/a/b"].map(Path::new) {
+                for is_directory in [false, true] {
+                    let expected = second.matches(path, is_directory);
+                    assert_eq!(first.matches(path, is_directory), expected, "{written} {path:?}");
+                }
+            }
+        }
     }
 
     #[test]

@@ -3,7 +3,6 @@
 pub(crate) mod buffer_pool;
 pub(crate) mod compression;
 pub(crate) mod difference;
-pub(crate) mod references;
 pub(crate) mod signatures;
 pub(crate) mod tuner;
 pub(crate) mod zero_pages;

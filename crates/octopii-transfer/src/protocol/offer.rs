@@ -9,9 +9,8 @@ use super::framing::{BodyReader, Malformed, encode, flags, message, put};
 use super::inode::Inode;
 use super::outcome::AckLevel;
 use super::relay::RelayKey;
-use super::tags::{
-    CHECKPOINT, EXTENDED_VERSION, MAX_BLOCK, MAX_META, MAX_NAME_FIELD, MAX_PURPOSE, MIN_BLOCK, Tag,
-};
+use super::tags::{CHECKPOINT, MAX_BLOCK, MAX_META, MAX_NAME_FIELD, MAX_PURPOSE, MIN_BLOCK, Tag};
+use crate::older_peer::OLDER_SENDER;
 use crate::{Digest, TransferId};
 
 const FLAG_SIZE: u8 = 1;
@@ -29,8 +28,6 @@ const FLAG_SHARES: u8 = 1;
 const FLAG_DECOMPRESSES: u8 = 2;
 /// Flag of the acceptance: an existing file has the content.
 const FLAG_EXISTS: u8 = 4;
-/// Flag of the acceptance: the receiver lists the pieces of an older version.
-const FLAG_OLDER: u8 = 8;
 /// Flag of the acceptance: the receiver signs an older version on request. Its length follows.
 const FLAG_SIGNS: u8 = 16;
 /// Flag of the acceptance: the sample of that version follows.
@@ -38,12 +35,12 @@ const FLAG_OLDER_SAMPLE: u8 = 32;
 /// Maximum length of an older version. The distance between two offsets must fit into an `i64`.
 const MAX_OLDER_LEN: u64 = 1 << 62;
 /// Value of a progress message before the acceptance: the existing file gets other metadata.
-/// Earlier senders would refuse a flag, but ignore this.
 pub(crate) const CORRECTED: u64 = u64::MAX;
 /// Flags of the extension.
 const FLAG_ATTRIBUTES: u8 = 1;
 const FLAG_SAMPLE: u8 = 2;
-const FLAG_REFERENCES: u8 = 4;
+/// Only senders that are no longer supported set this flag.
+const FLAG_RETIRED: u8 = 4;
 const FLAG_INODE: u8 = 8;
 const FLAG_DIFFERENCES: u8 = 16;
 const FLAG_NO_REPLACE: u8 = 32;
@@ -69,13 +66,12 @@ pub(crate) struct OfferBody {
     pub(crate) compressed: bool,
     /// Approximate number of bytes outside holes, if the source has holes.
     pub(crate) stored: Option<u64>,
-    /// `None` if the sender or the receiver supports only the first version of the format.
-    pub(crate) extension: Option<OfferExtension>,
+    pub(crate) extension: OfferExtension,
     /// Metadata of a file in an archive transfer. It is a part of the extension.
     pub(crate) inode: Option<Inode>,
 }
 
-/// Fields of an offer since version 2.
+/// The last fields of an offer, which have their own byte of flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct OfferExtension {
     /// Permission bits and modification time for the received file.
@@ -83,8 +79,6 @@ pub(crate) struct OfferExtension {
     /// [`sample`](super::sample::sample) of the content. The receiver can then look for an existing
     /// file with this content.
     pub(crate) sample: Option<Digest>,
-    /// Whether a sender of version 0.1.0 can refer to an older version that the receiver has.
-    pub(crate) references: bool,
     /// Whether blocks can be differences from an older version that the receiver has.
     pub(crate) differences: bool,
     /// Whether the content can be incomplete without an error, so that it must replace no file.
@@ -119,8 +113,6 @@ pub(crate) struct Acceptance {
     pub(crate) decompresses: bool,
     /// Whether `have` is the whole content, in an existing file.
     pub(crate) exists: bool,
-    /// Whether the receiver lists the pieces of an older version, for a sender of version 0.1.0.
-    pub(crate) lists_older: bool,
     /// Length of an older version, if blocks can be differences from it.
     pub(crate) older_len: Option<u64>,
     /// [`sample`](super::sample::sample) of that version, if the chunk is relayed.
@@ -173,38 +165,28 @@ pub(crate) fn offer(offer: &OfferBody) -> Vec<u8> {
             ],
         );
         put(out, &[&relay.map(|key| key.0), &resume.map(|key| key.0), stored]);
-        if let Some(OfferExtension {
-            attributes,
-            sample,
-            references,
-            differences,
-            no_replace,
-            source_mode,
-        }) = offer.extension
-        {
-            let flags = flags(&[
-                (attributes.is_some(), FLAG_ATTRIBUTES),
-                (sample.is_some(), FLAG_SAMPLE),
-                (references, FLAG_REFERENCES),
-                (differences, FLAG_DIFFERENCES),
-                (no_replace, FLAG_NO_REPLACE),
-                (source_mode, FLAG_SOURCE_MODE),
-                (offer.inode.is_some(), FLAG_INODE),
-            ]);
-            let (mode, modified) = attributes.unzip();
-            put(out, &[&flags, &mode, &modified, &sample, &offer.inode]);
-        }
+
+        let OfferExtension { attributes, sample, differences, no_replace, source_mode } =
+            offer.extension;
+        let flags = flags(&[
+            (attributes.is_some(), FLAG_ATTRIBUTES),
+            (sample.is_some(), FLAG_SAMPLE),
+            (differences, FLAG_DIFFERENCES),
+            (no_replace, FLAG_NO_REPLACE),
+            (source_mode, FLAG_SOURCE_MODE),
+            (offer.inode.is_some(), FLAG_INODE),
+        ]);
+        let (mode, modified) = attributes.unzip();
+        put(out, &[&flags, &mode, &modified, &sample, &offer.inode]);
     })
 }
 
 pub(crate) fn accept(acceptance: &Acceptance) -> Vec<u8> {
-    let Acceptance { shares, decompresses, exists, lists_older, older_len, older_sample, have } =
-        *acceptance;
+    let Acceptance { shares, decompresses, exists, older_len, older_sample, have } = *acceptance;
     let flags = flags(&[
         (shares, FLAG_SHARES),
         (decompresses, FLAG_DECOMPRESSES),
         (exists, FLAG_EXISTS),
-        (lists_older, FLAG_OLDER),
         (older_len.is_some(), FLAG_SIGNS),
         (older_sample.is_some(), FLAG_OLDER_SAMPLE),
     ]);
@@ -212,17 +194,9 @@ pub(crate) fn accept(acceptance: &Acceptance) -> Vec<u8> {
     encode(Tag::Accept, &[&flags, &have.bytes, &prefix, &older_len, &older_sample])
 }
 
-/// Decodes an offer on a stream of this version.
-pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malformed> {
+pub(crate) fn decode_offer(body: &[u8]) -> Result<OfferBody, Malformed> {
     let mut r = BodyReader(body);
     let flags = r.u8()?;
-    if version < EXTENDED_VERSION
-        && flags & (FLAG_RELAY | FLAG_COMPRESSED) == FLAG_RELAY | FLAG_COMPRESSED
-    {
-        return Err(Malformed(
-            "a relayed transfer cannot be compressed in version 1 of the transfer protocol",
-        ));
-    }
     let id = TransferId(r.u128()?);
     let block_size = r.u32()?;
     if !(MIN_BLOCK..=MAX_BLOCK).contains(&block_size) || !block_size.is_power_of_two() {
@@ -244,8 +218,7 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
     if stored.is_some_and(|stored| flags & FLAG_SIZE == 0 || stored > size) {
         return Err(Malformed("a sparse file has no size, or more content than its size"));
     }
-    let (extension, inode) =
-        (version >= EXTENDED_VERSION).then(|| decode_extension(&mut r)).transpose()?.unzip();
+    let (extension, inode) = decode_extension(&mut r)?;
     r.end()?;
     Ok(OfferBody {
         id,
@@ -260,30 +233,27 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
         compressed: flags & FLAG_COMPRESSED != 0,
         stored,
         extension,
-        inode: inode.flatten(),
+        inode,
     })
 }
 
 fn decode_extension(r: &mut BodyReader<'_>) -> Result<(OfferExtension, Option<Inode>), Malformed> {
     let known = FLAG_ATTRIBUTES
         | FLAG_SAMPLE
-        | FLAG_REFERENCES
+        | FLAG_RETIRED
         | FLAG_INODE
         | FLAG_DIFFERENCES
         | FLAG_NO_REPLACE
         | FLAG_SOURCE_MODE;
     let flags = r.flags(known, "the request that opens a transfer has unknown extension flags")?;
-    let references = flags & FLAG_REFERENCES != 0;
+    if flags & FLAG_RETIRED != 0 {
+        return Err(Malformed(&OLDER_SENDER));
+    }
     let differences = flags & FLAG_DIFFERENCES != 0;
     let no_replace = flags & FLAG_NO_REPLACE != 0;
     let source_mode = flags & FLAG_SOURCE_MODE != 0;
-    let mut extension = OfferExtension {
-        references,
-        differences,
-        no_replace,
-        source_mode,
-        ..OfferExtension::default()
-    };
+    let mut extension =
+        OfferExtension { differences, no_replace, source_mode, ..OfferExtension::default() };
     if flags & FLAG_ATTRIBUTES != 0 {
         extension.attributes = Some((r.mode()?, r.time()?));
     }
@@ -295,8 +265,7 @@ fn decode_extension(r: &mut BodyReader<'_>) -> Result<(OfferExtension, Option<In
 
 pub(crate) fn decode_accept(body: &[u8]) -> Result<Acceptance, Malformed> {
     let mut r = BodyReader(body);
-    let known =
-        FLAG_SHARES | FLAG_DECOMPRESSES | FLAG_EXISTS | FLAG_OLDER | FLAG_SIGNS | FLAG_OLDER_SAMPLE;
+    let known = FLAG_SHARES | FLAG_DECOMPRESSES | FLAG_EXISTS | FLAG_SIGNS | FLAG_OLDER_SAMPLE;
     let flags = r.flags(known, "reserved flags are set in the message that accepts a transfer")?;
     let have = match r.u64()? {
         0 => ResumePoint::nothing(),
@@ -320,13 +289,5 @@ pub(crate) fn decode_accept(body: &[u8]) -> Result<Acceptance, Malformed> {
     }
     let shares = flags & FLAG_SHARES != 0;
     let decompresses = flags & FLAG_DECOMPRESSES != 0;
-    Ok(Acceptance {
-        shares,
-        decompresses,
-        exists,
-        lists_older: flags & FLAG_OLDER != 0,
-        older_len,
-        older_sample,
-        have,
-    })
+    Ok(Acceptance { shares, decompresses, exists, older_len, older_sample, have })
 }

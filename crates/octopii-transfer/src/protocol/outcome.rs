@@ -72,7 +72,7 @@ pub struct Acknowledgement {
     /// characters.
     ///
     /// `None` for a chunk in memory, at the level [`AckLevel::Received`], and from a receiver that
-    /// has restarted or runs an older version.
+    /// has restarted.
     pub name: Option<String>,
 }
 

@@ -25,7 +25,7 @@ pub(crate) enum Supplier {
     Receiver { node: NodeId, addr: SocketAddr, encodings: RelayEncodings },
 }
 
-/// Encodings of blocks, beside plain and sparse ones. Version 0.1.0 relays none.
+/// Encodings of blocks, beside plain and sparse ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct RelayEncodings {
     pub(crate) compressed: bool,

@@ -3,11 +3,10 @@
 use super::framing::{MAX_MESSAGE, messages};
 use super::inode::MAX_INODE;
 
-/// First byte of each transfer stream.
+/// First byte of a stream with a query or a fetch.
 pub(crate) const VERSION: u8 = 1;
-/// First byte of a stream whose offer has an extension. Older receivers refuse it, and get an offer
-/// without an extension.
-pub(crate) const EXTENDED_VERSION: u8 = 2;
+/// First byte of a stream with an offer.
+pub(crate) const OFFER_VERSION: u8 = 2;
 
 /// Maximum block size in bytes. This version offers it for direct transfers.
 pub(crate) const MAX_BLOCK: u32 = 1 << 20;
@@ -38,15 +37,6 @@ pub(crate) const DATA_PREFIX: usize = 8;
 pub(crate) const LENGTH: usize = 4;
 /// Length of the prefix digest after the content, in bytes.
 pub(crate) const DATA_SUFFIX: usize = 32;
-
-/// Length of a piece in a list, and of a part in a block with references, in bytes.
-pub(crate) const PART: usize = 12;
-/// Length of the field for the number of parts, in bytes.
-pub(crate) const COUNT: usize = 2;
-/// Maximum number of parts in a block.
-pub(crate) const MAX_PARTS: usize = 256;
-/// Maximum number of pieces in one message.
-pub(crate) const PIECES_AT_ONCE: usize = 1024;
 
 /// Maximum number of ranges in a request for signatures.
 pub(crate) const MAX_RANGES: usize = 4096;
@@ -84,9 +74,6 @@ messages! {
         Compressed = 18: DATA_PREFIX + LENGTH + 1 + DATA_SUFFIX..=SHORTENED + DATA_SUFFIX,
         Sparse = 19: DATA_PREFIX + LENGTH + DATA_SUFFIX + 1..=SHORTENED + MAX_MAP + DATA_SUFFIX,
         SparseContent = 20: DATA_PREFIX + LENGTH + 1..=SHORTENED + MAX_MAP,
-        Pieces = 21: DATA_PREFIX..=DATA_PREFIX + PIECES_AT_ONCE * PART,
-        References = 22: DATA_PREFIX + LENGTH + COUNT + PART + DATA_SUFFIX
-            ..=SHORTENED + COUNT + MAX_PARTS * PART + DATA_SUFFIX,
         Warning = 23: 1..=MAX_MESSAGE,
         Sign = 24: 12..=10 + MAX_RANGES * 20,
         Signatures = 25: 0..=MAX_SIGNED_PIECES * 12,

@@ -21,7 +21,7 @@ fn sample_offer() -> OfferBody {
         ack: None,
         compressed: false,
         stored: None,
-        extension: None,
+        extension: OfferExtension::default(),
         inode: None,
     }
 }
@@ -36,7 +36,7 @@ fn split(message: &[u8]) -> (ChunkHeader, &[u8]) {
 fn offer_has_the_documented_bytes() {
     let bytes = offer(&sample_offer());
     let expected = [
-        &[1, 58, 0, 0, 0][..],
+        &[1, 59, 0, 0, 0][..],
         &[11],
         &[
             0x10, 0x0f, 0x0e, 0x0d, 0x0c, 0x0b, 0x0a, 0x09, 0x08, 0x07, 0x06, 0x05, 0x04, 0x03,
@@ -49,6 +49,7 @@ fn offer_has_the_documented_bytes() {
         &[3, 0, 0, 0],
         b"pnmxyz",
         &[0xab; 16],
+        &[0],
     ]
     .concat();
     assert_eq!(bytes, expected);
@@ -57,25 +58,25 @@ fn offer_has_the_documented_bytes() {
 #[test]
 fn messages_survive_their_encoding() {
     let bytes = offer(&sample_offer());
-    assert_eq!(decode_offer(VERSION, split(&bytes).1), Ok(sample_offer()));
+    assert_eq!(decode_offer(split(&bytes).1), Ok(sample_offer()));
     let bare =
         OfferBody { resume: None, size: None, name: None, meta: Bytes::new(), ..sample_offer() };
     let bytes = offer(&bare);
-    assert_eq!(decode_offer(VERSION, split(&bytes).1), Ok(bare));
+    assert_eq!(decode_offer(split(&bytes).1), Ok(bare));
 
     let relayed = OfferBody { relay: Some(RelayKey(3)), resume: None, ..sample_offer() };
     let bytes = offer(&relayed);
     assert_eq!(bytes[5], 7, "bit 2: a key follows");
-    assert_eq!(bytes[bytes.len() - 16..], 3u128.to_le_bytes());
-    assert_eq!(decode_offer(VERSION, split(&bytes).1), Ok(relayed));
-    assert!(decode_offer(VERSION, &bytes[5..bytes.len() - 1]).is_err());
+    assert_eq!(bytes[bytes.len() - 17..bytes.len() - 1], 3u128.to_le_bytes());
+    assert_eq!(decode_offer(split(&bytes).1), Ok(relayed));
+    assert!(decode_offer(&bytes[5..bytes.len() - 1]).is_err());
 
     for (level, bits) in [(AckLevel::Received, 1), (AckLevel::Verified, 2), (AckLevel::Durable, 3)]
     {
         let asking = OfferBody { ack: Some(level), ..sample_offer() };
         let bytes = offer(&asking);
         assert_eq!(bytes[5], 11 | bits << 5);
-        assert_eq!(decode_offer(VERSION, split(&bytes).1), Ok(asking));
+        assert_eq!(decode_offer(split(&bytes).1), Ok(asking));
         let body = Acknowledgement { level, size: 3, digest: Digest::of(b"a"), name: None };
         let bytes = ack(&body);
         assert_eq!((bytes[5], decode_ack(split(&bytes).1)), (bits, Ok(body)));
@@ -84,15 +85,15 @@ fn messages_survive_their_encoding() {
     let compressed = OfferBody { compressed: true, ..sample_offer() };
     let bytes = offer(&compressed);
     assert_eq!(bytes[5], 11 | 16);
-    assert_eq!(decode_offer(VERSION, split(&bytes).1), Ok(compressed.clone()));
+    assert_eq!(decode_offer(split(&bytes).1), Ok(compressed.clone()));
     let handed_on = OfferBody { relay: Some(RelayKey(3)), ..compressed };
-    assert!(decode_offer(VERSION, split(&offer(&handed_on)).1).is_err());
+    assert_eq!(decode_offer(split(&offer(&handed_on)).1), Ok(handed_on));
     let start = compressed_start(3, 9, 5);
     let expected = [&[18, 49, 0, 0, 0][..], &3u64.to_le_bytes(), &9u32.to_le_bytes()].concat();
     assert_eq!(start[..], expected);
 
     let both = OfferBody { relay: Some(RelayKey(3)), ..sample_offer() };
-    assert_eq!(decode_offer(VERSION, split(&offer(&both)).1), Ok(both));
+    assert_eq!(decode_offer(split(&offer(&both)).1), Ok(both));
 
     let have = ResumePoint { bytes: 3 * CHECKPOINT, prefix: Digest::of(b"x") };
     for shares in [false, true] {
@@ -101,7 +102,6 @@ fn messages_survive_their_encoding() {
                 shares,
                 decompresses: !shares,
                 exists: false,
-                lists_older: shares,
                 older_len: (!shares).then_some(9),
                 older_sample: (!shares && have.bytes > 0).then_some(have.prefix),
                 have,
@@ -114,7 +114,6 @@ fn messages_survive_their_encoding() {
         shares: false,
         decompresses: false,
         exists: false,
-        lists_older: false,
         older_len: None,
         older_sample: None,
         have: between,
@@ -155,26 +154,23 @@ fn extension_has_the_documented_bytes() {
     let extension = OfferExtension {
         attributes: Some((0o640, time)),
         sample: Some(Digest([7; 32])),
-        references: true,
         differences: false,
         no_replace: false,
         source_mode: false,
     };
-    let extended = OfferBody { extension: Some(extension), ..sample_offer() };
+    let extended = OfferBody { extension, ..sample_offer() };
     let bytes = offer(&extended);
     let expected =
-        [&[7][..], &0o640u16.to_le_bytes(), &(-2i64).to_le_bytes(), &3u32.to_le_bytes(), &[7; 32]];
-    assert_eq!(bytes[offer(&sample_offer()).len()..], expected.concat());
-    assert_eq!(decode_offer(EXTENDED_VERSION, split(&bytes).1), Ok(extended.clone()));
-    assert!(decode_offer(VERSION, split(&bytes).1).is_err());
-    assert!(decode_offer(EXTENDED_VERSION, split(&offer(&sample_offer())).1).is_err());
+        [&[3][..], &0o640u16.to_le_bytes(), &(-2i64).to_le_bytes(), &3u32.to_le_bytes(), &[7; 32]];
+    assert_eq!(bytes[offer(&sample_offer()).len() - 1..], expected.concat());
+    assert_eq!(decode_offer(split(&bytes).1), Ok(extended));
     // Set-id bits, and a second with too many nanoseconds.
     let wrong_time = Timestamp { nanoseconds: 1_000_000_000, ..time };
     for attributes in [(0o4640, time), (0o640, wrong_time)] {
         let extension =
             OfferExtension { attributes: Some(attributes), ..OfferExtension::default() };
-        let wrong = OfferBody { extension: Some(extension), ..sample_offer() };
-        assert!(decode_offer(EXTENDED_VERSION, split(&offer(&wrong)).1).is_err(), "{attributes:?}");
+        let wrong = OfferBody { extension, ..sample_offer() };
+        assert!(decode_offer(split(&offer(&wrong)).1).is_err(), "{attributes:?}");
     }
 }
 
@@ -206,17 +202,17 @@ fn messages_from_a_peer_cannot_drive_a_terminal() {
 fn cut_and_changed_offers_are_errors_or_other_offers_never_panics() {
     let body = offer(&sample_offer())[HEADER_LEN..].to_vec();
     for cut in 0..body.len() {
-        assert!(decode_offer(VERSION, &body[..cut]).is_err());
+        assert!(decode_offer(&body[..cut]).is_err());
     }
     let mut longer = body.clone();
     longer.push(0);
-    assert!(decode_offer(VERSION, &longer).is_err());
+    assert!(decode_offer(&longer).is_err());
     for at in 0..body.len() {
         for value in [0, 1, 4, 0x7f, 0x80, 0xff] {
             let mut changed = body.clone();
             changed[at] = value;
             // Any result but a panic is allowed.
-            let _ = decode_offer(VERSION, &changed);
+            let _ = decode_offer(&changed);
             let _ = decode_status(&changed);
             let _ = decode_refusal(&changed);
         }

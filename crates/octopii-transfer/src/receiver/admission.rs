@@ -51,8 +51,6 @@ pub(crate) struct ReceiveSession {
     pub(crate) relay_offer: Option<Arc<RelayedChunkGuard>>,
     pub(crate) claim: Option<ResumeClaim>,
     pub(crate) registration: StatusRegistration,
-    /// Whether the acknowledgement can contain a name. Older senders expect none.
-    pub(crate) expects_name: bool,
     /// Parts of the offered inode that the file lacks.
     pub(crate) warnings: Arc<Warnings>,
     pub(crate) tracked: Arc<TrackedTransfer>,
@@ -235,7 +233,6 @@ async fn try_accept(
     let is_resumed = is_new && acceptance.have.bytes > 0;
     let handler = if is_resumed { handler.map(for_resumed_chunk) } else { handler };
 
-    let expects_name = body.extension.is_some();
     let tracked = Arc::new(track(&shared, &offer));
     tracked.advance(acceptance.have.bytes, acceptance.have.bytes);
     let session = ReceiveSession {
@@ -248,7 +245,6 @@ async fn try_accept(
         relay_offer,
         claim,
         registration,
-        expects_name,
         warnings,
         tracked,
     };

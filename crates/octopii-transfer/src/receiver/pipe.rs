@@ -25,8 +25,7 @@ const MAX_HELD: usize = 64 << 20;
 /// [`ReceivePolicy::pipe`](crate::ReceivePolicy::pipe).
 ///
 /// The writer gets verified bytes in order, and is shut down after the last one. It runs on
-/// Octopii's threads. A slow writer slows the sender down, and causes no timeout. Senders of
-/// version 0.1.0 wait for five minutes.
+/// Octopii's threads. A slow writer slows the sender down, and causes no timeout.
 ///
 /// After an interruption, pass the same pipe to the next attempt. The writer gets no byte twice. If
 /// the content has changed in the written part, the attempt fails. Clones are handles to the same

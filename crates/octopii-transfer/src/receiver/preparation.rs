@@ -100,10 +100,8 @@ impl AdmittedOffer {
         let (caller, _waiting) = oneshot::channel();
         let caller = CallerLiveness(caller);
         let deciding = move || {
-            if let Some(extension) = &mut self.body.extension
-                && let Some(source_mode) = self.policy.takes_source_mode(&self.offer)
-            {
-                extension.source_mode = source_mode;
+            if let Some(source_mode) = self.policy.takes_source_mode(&self.offer) {
+                self.body.extension.source_mode = source_mode;
             }
             let destination = self.ask_policy()?;
             caller.check_waits().map_err(|e| self.refusal(&e))?;
@@ -185,12 +183,12 @@ impl AdmittedOffer {
         policy.compare(offer, &|path| {
             let rules = ArchiveRules::new(policy.is_privileged(offer), 0o777, Arc::default());
             let archived = body.inode.clone().map(|inode| rules.admit(inode, path));
-            let stated = FileMetadata::offered(body.extension.unwrap_or_default(), archived);
+            let stated = FileMetadata::offered(body.extension, archived);
             would_correct(&*shared.resources.vfs, path, offer.size, stated)
         });
 
         let mut destination = policy.accept(offer)?;
-        if body.extension.is_some_and(|extension| extension.no_replace) {
+        if body.extension.no_replace {
             forbid_replacing(&*shared.resources.vfs, &mut destination)?;
         }
         // A directory cleans up after itself, when it knows which files it has continued.
@@ -213,8 +211,8 @@ impl AdmittedOffer {
 
         let Some(parents) = self.shared.parents(&self.offer) else { return };
         self.resources.layout = parents.layout(&self.offer, name);
-        if let Some(JournalHeader { key, .. }) = self.resume {
-            self.resources.partial_name = parents.begin_partial(&self.offer, key);
+        if self.resume.is_some() {
+            self.resources.partial_name = parents.begin_partial(&self.offer);
         }
         if let Some(name) = self.resources.partial_name.clone() {
             sweeper.note_wanted(name);
@@ -242,7 +240,7 @@ impl AdmittedOffer {
             name: &decode_name(name),
             existing: *existing,
             size: self.body.size?,
-            extension: self.body.extension?,
+            extension: self.body.extension,
             archived: decision.archived.clone(),
         };
         let StorageResources { vfs, latest_numbers, .. } = &self.resources;
@@ -276,7 +274,7 @@ impl AdmittedOffer {
             sink.checker.hash_cache = parents.hash_cache(&self.offer);
         }
         sink.checker.older = older;
-        sink.offered = self.body.extension;
+        sink.offered = Some(self.body.extension);
         sink.archived = decision.archived.clone();
         Ok(DestinationState::Open(sink))
     }
@@ -291,7 +289,7 @@ impl AdmittedOffer {
         else {
             return Ok(());
         };
-        let offered = self.body.extension.unwrap_or_default();
+        let offered = self.body.extension;
         let new = sink.store.file().map(|partial| &**partial.file());
         let path = dir.join(decode_name(name));
         let stated = FileMetadata::offered(offered, decision.archived.clone());
@@ -314,8 +312,7 @@ impl AdmittedOffer {
 
     /// Returns the older version of `path` that the sender can refer to.
     fn older_version(&self, path: &Path, existing: Existing) -> Option<OlderVersion> {
-        let extension = self.body.extension?;
-        if !extension.references && !extension.differences {
+        if !self.body.extension.differences {
             return None;
         }
 
@@ -346,7 +343,7 @@ impl AdmittedOffer {
                 Some(0)
             },
             block_size,
-            attributes: extension.and_then(|extension| extension.attributes),
+            attributes: extension.attributes,
         };
         let PolicyDecision { destination, level, .. } = decision;
         OpenDestination::open(&self.resources, destination, announced, self.resume, *level)
@@ -385,7 +382,6 @@ fn offer_existing(file: Box<ExistingFile>, level: AckLevel) -> PreparedDestinati
         shares: false,
         decompresses: false,
         exists: true,
-        lists_older: false,
         older_len: None,
         older_sample: None,
         have: ResumePoint { bytes: file.size, prefix: file.digest },
@@ -432,28 +428,18 @@ async fn negotiate(
         sink.store.expect_readers();
     }
 
-    let mut older = sink.checker.older.take();
-    let is_signed = body.extension.is_some_and(|extension| extension.differences);
-    if let Some(older) = &mut older {
-        older.is_signed = is_signed;
-    }
-    let lists_older = older.is_some() && !is_signed;
-    let mut older_len = None;
+    let older_len = sink.checker.older.as_ref().map(|older| older.len);
     let mut older_sample = None;
-    if is_signed && let Some(older) = &older {
-        older_len = Some(older.len);
-        if body.relay.is_some() {
-            let older = older.clone();
-            older_sample = shared.executor.blocking(move || older.sample()).await;
-        }
+    if body.relay.is_some()
+        && let Some(older) = sink.checker.older.clone()
+    {
+        older_sample = shared.executor.blocking(move || older.sample()).await;
     }
-    sink.checker.older = older;
 
     let acceptance = Acceptance {
         shares: relay_offer.is_some(),
         decompresses,
         exists: false,
-        lists_older,
         older_len,
         older_sample,
         have: sink.have,

@@ -37,8 +37,8 @@ pub(crate) type ReplyTask = AbortOnDropHandle<Result<(), StreamError>>;
 pub(crate) struct ReplyQueues {
     pub(crate) needs: mpsc::Sender<SupplierChangeRequest>,
     pub(crate) again: mpsc::Sender<RepairSpan>,
-    /// Messages with the pieces of an older version.
-    pub(crate) pieces: mpsc::Sender<Vec<u8>>,
+    /// Messages with the signatures of an older version.
+    pub(crate) signatures: mpsc::Sender<Vec<u8>>,
 }
 
 /// Starts a task that sends the acceptance, then progress and requests, and at last the result from
@@ -53,7 +53,7 @@ pub(crate) fn respond(
     let (result, mut last) = oneshot::channel::<Vec<u8>>();
     let (needs, mut needed) = mpsc::channel(1);
     let (again, mut wanted) = mpsc::channel(MAX_REPAIRS);
-    let (pieces, mut listed) = mpsc::channel::<Vec<u8>>(QUEUE);
+    let (signatures, mut signed) = mpsc::channel::<Vec<u8>>(QUEUE);
     let policy = Arc::clone(&session.policy);
     let offer = Arc::clone(&session.offer);
     let verified = Arc::clone(session.registration.verified());
@@ -101,11 +101,11 @@ pub(crate) fn respond(
                     }
                     next_progress = Instant::now() + PROGRESS_PERIOD;
                 }
-                Some(pieces) = listed.recv() => send.write_all(&pieces).await?,
+                Some(message) = signed.recv() => send.write_all(&message).await?,
             }
         }
     });
-    (AbortOnDropHandle::new(reply_task), ReplyQueues { needs, again, pieces }, result)
+    (AbortOnDropHandle::new(reply_task), ReplyQueues { needs, again, signatures }, result)
 }
 
 pub(crate) async fn answer_and_finish(

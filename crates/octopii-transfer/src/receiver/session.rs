@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use self::receiving::{BlockReceiver, end_dry_run, wait_for_confirmation};
+use crate::older_peer::OLDER_SENDER;
 use crate::protocol::relay::FetchMessage;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::{self, AckLevel, Acknowledgement, OfferBody, Tag};
@@ -115,8 +116,7 @@ async fn decide(
         tokio::select! {
             biased;
             decided = &mut deciding => return decided.unwrap_or_else(panicked),
-            // Older senders expect only the answer.
-            () = sleep(DECISION_PERIOD), if body.extension.is_some() => {
+            () = sleep(DECISION_PERIOD) => {
                 if send.write_all(&protocol::progress(0)).await.is_err() {
                     return Err(Refusal::new(FailureCode::Cancelled, "the sender has disconnected"));
                 }
@@ -129,15 +129,18 @@ async fn read_opening(recv: &mut MessageReader) -> Result<FirstMessage, Transfer
     let mut version = [0];
     recv.read_exact(&mut version).await?;
     let [version] = version;
-    if !(protocol::VERSION..=protocol::EXTENDED_VERSION).contains(&version) {
-        let latest = protocol::EXTENDED_VERSION;
+    if !(protocol::VERSION..=protocol::OFFER_VERSION).contains(&version) {
+        let latest = protocol::OFFER_VERSION;
         let message = format!("the receiver supports the transfer protocol up to version {latest}");
         return Err(TransferError::unacceptable(FailureCode::UnsupportedVersion, message));
     }
     let header = recv.header().await?;
     match header.tag {
+        Tag::Offer if version < protocol::OFFER_VERSION => {
+            Err(TransferError::Protocol(&OLDER_SENDER))
+        }
         Tag::Offer => {
-            let offer = protocol::decode_offer(version, &recv.body(header).await?)?;
+            let offer = protocol::decode_offer(&recv.body(header).await?)?;
             Ok(FirstMessage::Offer(Box::new(offer)))
         }
         Tag::Fetch => {
@@ -260,18 +263,11 @@ impl StoredStage {
         let service = Arc::clone(shared);
         let offer = Arc::clone(&session.offer);
         let policy = Arc::clone(&session.policy);
-        let expects_name = session.expects_name;
         let is_acknowledged = last.is_none();
         let conclude = move |chunk: FinishedChunk| {
             let FinishedChunk { digest, level, size, .. } = chunk;
             let name = match &chunk.location {
-                Location::File(path) if expects_name => {
-                    // An older sender offers and accepts only UTF-8.
-                    let is_encoded = offer.name.as_ref().is_some_and(|name| name.contains('\0'));
-                    path.file_name()
-                        .filter(|name| is_encoded || name.to_str().is_some())
-                        .map(encode_name)
-                }
+                Location::File(path) => path.file_name().map(encode_name),
                 _ => None,
             };
             pass_to_policy(&*policy, &offer, chunk, is_acknowledged)?;
@@ -337,7 +333,7 @@ impl PublishedStage {
                     message.extend(protocol::warning(&warning.message));
                 }
                 message.extend(protocol::ack(&ack));
-                // Earlier senders know no advice, and read nothing behind the acknowledgement.
+                // A warning behind the acknowledgement is advice.
                 message
                     .extend(warnings.take_advice().iter().flat_map(|text| protocol::warning(text)));
                 (message, relay_offer.inspect(|offer| offer.complete()))

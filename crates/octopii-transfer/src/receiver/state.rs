@@ -12,7 +12,6 @@ use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::plan::class_of;
-use crate::protocol::ResumeKey;
 use crate::receiver::delivery::ChunkHandler;
 use crate::receiver::early_acks::EarlyAcks;
 use crate::receiver::partial::name::PartialName;
@@ -85,7 +84,7 @@ pub(crate) trait ParentTransfers: Send + Sync {
 
     /// Returns the name for the partial file of a resumable chunk, and moves an earlier one there.
     /// Blocks.
-    fn begin_partial(&self, offer: &Offer, key: ResumeKey) -> Option<PartialName>;
+    fn begin_partial(&self, offer: &Offer) -> Option<PartialName>;
 
     /// Lets the next sweep find the partial files beside the chunk, and returns those that its
     /// transfer can still continue. Blocks.

@@ -172,7 +172,7 @@ impl StoredSource {
     /// Adds the holes, the attributes, and the resume key for this receiver, to an offer.
     pub(crate) fn describe(&self, receiver: NodeId, offer: &mut OfferBody) {
         offer.stored = self.source.stored();
-        offer.extension = Some(self.source.extension);
+        offer.extension = self.source.extension;
         offer.inode.clone_from(&self.source.inode);
         offer.resume = self.resumes.then(|| match &self.digest {
             Some(digest) => content_key(digest, receiver),
@@ -224,9 +224,7 @@ impl StoredContent {
 impl OutgoingContent for StoredContent {
     fn describe(&mut self, receiver: NodeId, offer: &mut OfferBody) {
         self.stored.describe(receiver, offer);
-        if let Some(extension) = &mut offer.extension {
-            extension.differences = self.stored.source.size() > WORTHWHILE;
-        }
+        offer.extension.differences = self.stored.source.size() > WORTHWHILE;
     }
 
     fn start(
@@ -302,7 +300,7 @@ impl StreamContent {
 
 impl OutgoingContent for StreamContent {
     fn describe(&mut self, _receiver: NodeId, offer: &mut OfferBody) {
-        offer.extension.get_or_insert_default().no_replace = self.end == StreamEnd::Unconfirmed;
+        offer.extension.no_replace = self.end == StreamEnd::Unconfirmed;
     }
 
     fn start(

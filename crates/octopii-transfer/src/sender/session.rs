@@ -4,7 +4,6 @@
 //! [`OutgoingContent`] supplies the blocks: `block_source` for a single receiver, `fanout` for
 //! receivers that relay them to each other.
 
-mod compat;
 mod conversation;
 pub(crate) mod in_transit;
 pub(crate) mod rate_limit;
@@ -23,11 +22,11 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use crate::older_peer::explain_unparsed;
 use crate::plan::progress::{Phase, Progress, ProgressMeter};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{Acknowledgement, TransferStatus};
 use crate::sender::content::{OutgoingContent, SizeAndDigest};
-use crate::sender::session::compat::{ChunkCapabilities, OfferFeatures, explain_bad_name};
 use crate::sender::session::retry::{Retry, is_busy, within};
 use crate::sender::session::status_query::{final_status, is_outcome_uncertain};
 use crate::sender::session::turn::SlotWait;
@@ -73,9 +72,9 @@ pub(crate) struct SendSession {
     connected: AtomicBool,
     /// Whether an earlier attempt can have stored the chunk, although it is offered again.
     may_be_stored: AtomicBool,
-    capabilities: Mutex<ChunkCapabilities>,
-    /// The features of the latest offer.
-    offered: Mutex<OfferFeatures>,
+    /// Whether the receiver has refused the flags about the file that the chunk would replace, as
+    /// version 0.1.6 does.
+    omits_replacement_flags: AtomicBool,
     /// Number of times that the receiver had other content than this. After that, it is not asked
     /// to compare existing files.
     other_content: AtomicU32,
@@ -92,6 +91,8 @@ struct SendAttempt {
     whole: Option<SizeAndDigest>,
     /// Whether the receiver continues the content of an earlier transfer.
     is_resumed: bool,
+    /// Whether the offer has a flag about the file that the chunk would replace.
+    has_replacement_flag: bool,
     head_start: HeadStart,
 }
 
@@ -123,8 +124,7 @@ impl SendSession {
             sent_bytes: AtomicU64::new(0),
             connected: AtomicBool::new(false),
             may_be_stored: AtomicBool::new(false),
-            capabilities: Mutex::new(ChunkCapabilities::CURRENT),
-            offered: Mutex::default(),
+            omits_replacement_flags: AtomicBool::new(false),
             other_content: AtomicU32::new(0),
             attempt: Mutex::default(),
             meter: ProgressMeter::default(),
@@ -326,11 +326,10 @@ impl SendSession {
         let mut slot = SlotWait::new(StreamKind::Transfer, &self.plan);
         loop {
             let (send, recv) = self.shared.open(&connection, StreamKind::Transfer).await?;
-            let opening = vec![self.capabilities.lock().format_version()];
             let totals =
                 || (connection.stats().bytes_sent, self.sent_bytes.load(Ordering::Relaxed));
             let before = totals();
-            let outcome = self.converse(&connection, send, recv, opening, content).await;
+            let outcome = self.converse(&connection, send, recv, content).await;
             // A stream takes megabytes after its receiver has died. If they have never left this
             // node, the receiver cannot have stored the chunk, and so can get another offer.
             if outcome.is_err() && connection.is_closed() && !content.is_relayed() {
@@ -339,22 +338,21 @@ impl SendSession {
                     self.attempt.lock().whole = None;
                 }
             }
-            if let Err(TransferError::Refused { peer, refusal }) = &outcome {
-                let offered = *self.offered.lock();
-                let can_offer_less =
-                    self.capabilities.lock().fall_back(*peer, refusal.code, offered);
-                if can_offer_less {
+            let has_replacement_flag = self.attempt.lock().has_replacement_flag;
+            let refused = match outcome {
+                Err(TransferError::Refused { refusal, .. })
+                    if refusal.code == FailureCode::Protocol && has_replacement_flag =>
+                {
+                    self.omits_replacement_flags.store(true, Ordering::Relaxed);
                     continue;
                 }
-            }
-            let refused = match outcome {
-                Err(TransferError::Refused { peer, refusal })
-                    if refusal.code == FailureCode::BadName =>
-                {
-                    let refusal = explain_bad_name(self.plan.name.as_deref(), refusal);
-                    return Err(TransferError::Refused { peer, refusal });
-                }
                 Err(error) if is_busy(&error) => error,
+                Err(TransferError::Refused { peer, refusal }) => {
+                    return Err(TransferError::Refused {
+                        peer,
+                        refusal: explain_unparsed(refusal),
+                    });
+                }
                 outcome => {
                     let open =
                         |(ack, send)| (ack, OpenStream { _connection: connection.clone(), send });

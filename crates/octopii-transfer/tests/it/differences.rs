@@ -7,14 +7,11 @@ use std::sync::{Arc, Mutex};
 
 use octopii_testkit::simulated;
 use octopii_transfer::{ChunkSource, Digest, Existing, InboxPolicy};
-use octopii_transport::StreamKind;
 use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 
-use crate::nodes::{BLOCK, Node, content, endpoint, quick, quick_or_soak, read, sha256};
-use crate::older_versions::{nodes, offer};
-use crate::raw::{
-    ACCEPT, ACK, AGAIN, FAIL, REFUSE, Raw, accept_body, ack_body, done, message, repair,
-};
+use crate::nodes::{BLOCK, Node, content, quick, quick_or_soak, read};
+use crate::older_versions::nodes;
+use crate::raw::{ACCEPT, ACK, AGAIN, FAIL, Raw, done, message, opening, repair};
 use crate::sending::{Adjust, Sending, plan_for};
 
 const SIGN: u8 = 24;
@@ -125,7 +122,8 @@ async fn false_match_is_repaired_and_costs_one_piece() {
 
 /// Opens a transfer of `size` bytes with differences.
 async fn begin(a: &Node, b: &Node, id: u128, size: usize, old: &[u8]) -> Raw {
-    let (mut raw, mut offer) = (Raw::open(&a.endpoint, b.addr()).await, offer(id, size));
+    let mut raw = Raw::open(&a.endpoint, b.addr()).await;
+    let mut offer = opening(id, "file", Some(size as u64), BLOCK as u32);
     *offer.last_mut().unwrap() = 16;
     raw.write(&offer).await;
     let acceptance = [&[16][..], &[0; 8], &(old.len() as u64).to_le_bytes()].concat();
@@ -184,32 +182,4 @@ async fn hostile_requests_are_refused() {
         assert_eq!((answer.0, answer.1[0]), (FAIL, 7), "{what}");
     }
     assert!(read(&b.inbox().join("f")) == old);
-}
-
-/// Version 0.1.0 refuses an offer with an unknown flag.
-#[simulated]
-async fn released_receiver_gets_an_offer_without_differences() {
-    let (a, receiver, data) = (Node::new(1), endpoint(2), content(2 * BLOCK));
-    let mut acceptor = receiver.acceptor(StreamKind::Transfer).unwrap();
-    let ack = ack_body(data.len() as u64, sha256(&data));
-    let receiving = async {
-        let mut offers = Vec::new();
-        for answer in [message(REFUSE, &[7, 0, 0, 0]), message(ACCEPT, &accept_body(0, b""))] {
-            let mut raw = Raw::accept(&mut acceptor).await;
-            assert_eq!(raw.read_version().await, 2);
-            let offer = raw.read().await.1;
-            raw.write(&answer).await;
-            offers.push((offer, raw));
-        }
-        let changed: Vec<_> =
-            offers[0].0.iter().zip(&offers[1].0).map(|(first, second)| first ^ second).collect();
-        assert_eq!(changed.into_iter().filter(|bits| *bits != 0).collect::<Vec<_>>(), [16]);
-        while offers[1].1.read().await.0 != 5 {}
-        offers[1].1.write(&message(ACK, &ack)).await;
-        offers
-    };
-    let source = ChunkSource::Memory(data.into());
-    let sending = a.transfer.send(receiver.local_addr(), &source, plan_for("file"));
-    let (receipt, _streams) = tokio::join!(sending, receiving);
-    assert_eq!(receipt.unwrap().sent_bytes, 2 * BLOCK as u64);
 }

@@ -12,13 +12,10 @@ use octopii_transfer::{
     AckLevel, ChunkSource, Destination, Digest, Existing, FailureCode, InboxPolicy, Offer, Receipt,
     TransferError, TransferId,
 };
-use octopii_transport::StreamKind;
 use octopii_vfs::{Metadata, RealVfs, Vfs, VfsLayer};
 
-use crate::nodes::{BLOCK, Node, backdate, content, endpoint, names, quick, sha256};
-use crate::raw::{
-    ACCEPT, ACK, FAIL, REFUSE, Raw, accept_body, ack_body, data, done, message, opening,
-};
+use crate::nodes::{BLOCK, Node, backdate, content, names, quick, sha256};
+use crate::raw::{ACCEPT, ACK, FAIL, Raw, ack_body, data, done, opening};
 use crate::recording::{Op, RecordingVfs};
 use crate::sending::{Sending, plan_for};
 use crate::tree::put;
@@ -199,11 +196,10 @@ async fn different_content_with_equal_sample_is_sent() {
     }
 }
 
-/// Version 2 and an offer of the file `f` with the sample of `content`, which has at most 64 KiB.
+/// Version and offer of the file `f` with the sample of `content`, which has at most 64 KiB.
 fn offer_with_sample(id: u128, content: &[u8]) -> Vec<u8> {
     let mut bytes = opening(id, "file", Some(content.len() as u64), BLOCK as u32);
-    bytes[0] = 2;
-    bytes.push(2);
+    *bytes.last_mut().unwrap() = 2;
     let sample = Digest::of(&[&(content.len() as u64).to_le_bytes()[..], content].concat());
     bytes.extend_from_slice(&sample.0);
     let len = bytes.len() as u32 - 6;
@@ -290,30 +286,6 @@ async fn files_keep_their_mode_and_time() {
     a.transfer.send(b.addr(), &ChunkSource::File(path), plan_for("file")).await.unwrap();
     let received = fs::metadata(b.inbox().join("source")).unwrap();
     assert_eq!((received.mode() & 0o7777, received.modified().unwrap()), (0o751, time));
-}
-
-/// A receiver with the first version of the format refuses other versions.
-#[simulated]
-async fn older_receiver_gets_an_offer_of_its_version() {
-    let (a, older) = (Node::new(1), endpoint(2));
-    let mut acceptor = older.acceptor(StreamKind::Transfer).unwrap();
-    let receiving = async {
-        let mut raw = Raw::accept(&mut acceptor).await;
-        assert_eq!(raw.read_version().await, 2);
-        raw.write(&message(REFUSE, &[9, 0, 0, 0])).await;
-        raw.send.finish().unwrap();
-        let mut raw = Raw::accept(&mut acceptor).await;
-        assert_eq!((raw.read_version().await, raw.read().await.0), (1, 1));
-        raw.write(&message(ACCEPT, &accept_body(0, b""))).await;
-        while raw.read().await.0 != 5 {}
-        raw.write(&message(ACK, &ack_body(1, Digest::of(b"x")))).await;
-        raw.send.finish().unwrap();
-        let _ = raw.send.stopped().await;
-    };
-    let source = ChunkSource::Memory("x".into());
-    let sending = a.transfer.send(older.local_addr(), &source, plan_for("file"));
-    let (receipt, ()) = tokio::join!(sending, receiving);
-    assert_eq!(receipt.unwrap().name, None);
 }
 
 /// Linux reports a failed writeback once. A second sync succeeds, although the content is only in

@@ -21,7 +21,8 @@ const SPARSE: u8 = 19;
 fn sparse_opening(id: u128, size: usize, block: usize, stored: u64) -> Vec<u8> {
     let mut bytes = opening(id, "file", Some(size as u64), block as u32);
     bytes[6] |= 128;
-    bytes.extend_from_slice(&stored.to_le_bytes());
+    let extension = bytes.len() - 1;
+    bytes.splice(extension..extension, stored.to_le_bytes());
     let len = bytes.len() as u32 - 6;
     bytes[2..6].copy_from_slice(&len.to_le_bytes());
     bytes

@@ -128,14 +128,14 @@ async fn protocol_violations_are_refused() {
         ("an unknown tag", changed(1, &[99]), 7),
         ("data first", [&[1][..], &data(b"", b"abc")].concat(), 7),
         ("an offer of 4 GiB", changed(2, &[0xff; 4]), 7),
-        ("an offer too short for its fields", [&[1][..], &message(1, &[0; 36])].concat(), 7),
+        ("an offer too short for its fields", [&[2][..], &message(1, &[0; 36])].concat(), 7),
         ("reserved flags", changed(6, &[0x83]), 7),
         ("a block size of 0", changed(23, &[0; 4]), 7),
         ("a block size of 4 GiB", changed(23, &[0xff; 4]), 7),
         ("a block size that is no power of two", changed(23, &[0, 0x30, 0, 0]), 7),
         ("a purpose beyond the offer's end", changed(35, &[64]), 7),
         ("meta of 4 GiB", changed(38, &[0xff; 4]), 7),
-        ("a name that is not UTF-8", changed(good.len() - 1, &[0xff]), 7),
+        ("a name that is not UTF-8", changed(good.len() - 2, &[0xff]), 7),
     ];
     let scene = scene();
     for (what, bytes, code) in first {

@@ -289,7 +289,6 @@ async fn partial_file_can_be_damaged_beyond_repair() {
     (0..68 * BLOCK).step_by(BLOCK / 4).for_each(|offset| overwrite(partial, offset));
     scene.repeat("all blocks are damaged").await;
 
-    // A sender of version 0.1.5 retries after this code, but not after a mismatch of digests.
     let error = next_event(&events).await.failed();
     assert!(matches!(error, TransferError::Unacceptable(why) if why.code == FailureCode::Busy));
 }
@@ -401,7 +400,7 @@ impl ReceivePolicy for DryRun {
     }
 }
 
-/// A sender of version 0.1.5 offers again without waiting for the end of its cancelled transfer.
+/// The offer and the cancellation are on different streams.
 #[simulated]
 async fn offer_can_overtake_the_cancellation_of_its_id() {
     let sender = endpoint(1);
@@ -419,7 +418,7 @@ async fn offer_can_overtake_the_cancellation_of_its_id() {
     second.expect_accept().await;
 }
 
-/// A receiver of version 0.1.5 refuses an id at once if its earlier transfer is still ending.
+/// The new offer can need the id and the partial file of the cancelled transfer.
 #[simulated]
 async fn sender_offers_again_only_after_the_end_of_its_cancelled_transfer() {
     let sender = Node::new(1);

@@ -26,6 +26,7 @@ mod levels;
 mod many;
 mod names;
 mod nodes;
+mod older_peers;
 mod older_versions;
 mod pipes;
 mod quorum_memory;

@@ -100,7 +100,7 @@ pub(crate) fn message(tag: u8, body: &[u8]) -> Vec<u8> {
     [&[tag][..], &(body.len() as u32).to_le_bytes(), body].concat()
 }
 
-/// Version and offer of a chunk named "f".
+/// Version and offer of a chunk named "f". Its last byte is the flags of the extension.
 pub(crate) fn opening(id: u128, purpose: &str, size: Option<u64>, block: u32) -> Vec<u8> {
     opening_with(id, None, purpose, size, block)
 }
@@ -125,9 +125,10 @@ pub(crate) fn opening_with(
         purpose.as_bytes(),
         b"f",
         key.as_ref().map_or(&[], |key| &key[..]),
+        &[0],
     ]
     .concat();
-    [&[1][..], &message(1, &body)].concat()
+    [&[2][..], &message(1, &body)].concat()
 }
 
 /// A data message with the correct digest of `before` and `content`.

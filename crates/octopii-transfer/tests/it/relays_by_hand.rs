@@ -61,9 +61,10 @@ fn offer_with(
         b"f",
         &KEY.to_le_bytes(),
         resume.as_ref().map_or(&[], |key| &key[..]),
+        &[0],
     ]
     .concat();
-    [&[1][..], &message(1, &body)].concat()
+    [&[2][..], &message(1, &body)].concat()
 }
 
 /// Vouch message for the block at `offset` of `data`.

@@ -9,12 +9,10 @@ use octopii_testkit::simulated;
 use octopii_transfer::{
     ChunkSource, Existing, InboxPolicy, Topology, TransferOptions, TransferPlan,
 };
-use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
 
 use crate::compressed::text;
-use crate::nodes::{BLOCK, Node, content, endpoint, names, quick, read, sha256};
-use crate::raw::{ACCEPT, ACK, REFUSE, Raw, accept_body, ack_body, message};
+use crate::nodes::{BLOCK, Node, content, names, quick, read};
 use crate::sending::{Adjust, Sending, plan_for};
 use crate::tree::{put, read_tree};
 
@@ -100,35 +98,6 @@ async fn directory_is_compressed_and_uploaded_once() {
     peers
         .iter()
         .for_each(|peer| assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree())));
-}
-
-/// Version 0.1.0 refuses a relayed chunk with compression as a protocol violation.
-#[simulated]
-async fn released_receiver_gets_a_plain_offer() {
-    let (a, receiver) = (Node::new(1), endpoint(2));
-    let mut acceptor = receiver.acceptor(StreamKind::Transfer).unwrap();
-    let data = text(2 * BLOCK);
-    let receiving = async {
-        let mut raw = Raw::accept(&mut acceptor).await;
-        raw.read_version().await;
-        assert_eq!(raw.read().await.1[0] & 20, 20, "relayed and compressed");
-        raw.write(&message(REFUSE, &[7, 0, 0, 0])).await;
-        let mut raw = (raw, Raw::accept(&mut acceptor).await).1;
-        raw.read_version().await;
-        assert_eq!(raw.read().await.1[0] & 20, 4, "only relayed");
-        raw.write(&message(ACCEPT, &accept_body(0, b""))).await;
-        for _ in 0..8 {
-            assert_eq!(raw.read().await.0, 4, "data");
-        }
-        assert_eq!(raw.read().await.0, 5, "done");
-        raw.write(&message(ACK, &ack_body(data.len() as u64, sha256(&data)))).await;
-        raw
-    };
-    let source = ChunkSource::Memory(data.clone().into());
-    let how = chain(options(Some(3)));
-    let (results, _raw) =
-        tokio::join!(a.transfer.send_to_all(&source, vec![receiver.local_addr()], how), receiving);
-    assert!(results[0].success, "{results:?}");
 }
 
 /// Bytes that [`changed`] replaces in each MiB.

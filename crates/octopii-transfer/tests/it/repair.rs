@@ -76,7 +76,7 @@ async fn only_damaged_blocks_are_requested_again() {
             }
             let (tag, body) = raw.read().await;
             assert_eq!(tag, ACK);
-            assert_eq!(body[1..], ack_body(10_000, sha256(&content))[1..]);
+            assert_eq!(body[1..41], ack_body(10_000, sha256(&content))[1..]);
         }
         let name = if n == 0 { "f".to_owned() } else { format!("f ({n})") };
         assert!(read(&node.inbox().join(name)) == content);

@@ -23,7 +23,7 @@ mod moved;
 mod other_type;
 mod owners;
 mod proof;
-mod raw_tree;
+pub(crate) mod raw_tree;
 pub(crate) mod recording;
 mod removal;
 mod retry;

@@ -32,25 +32,25 @@ impl Raw {
 
     /// Returns whether the node relays that file.
     pub(super) async fn is_relayed(fixture: &Fixture, to: &Endpoint) -> bool {
-        let mut raw = Self::open(fixture, to).await;
+        let mut raw = Self::open(fixture, to, 1).await;
         raw.write(14, &[&KEY, &[0; 8]]).await;
         raw.answer().await == 15
     }
 
-    async fn open(fixture: &Fixture, from: &Endpoint) -> Self {
+    async fn open(fixture: &Fixture, from: &Endpoint, version: u8) -> Self {
         let connection = from.connect(fixture.node().local_addr()).await.unwrap();
         let (mut send, recv) = connection.open(StreamKind::Transfer).await.unwrap();
-        send.write_all(&[1]).await.unwrap();
+        send.write_all(&[version]).await.unwrap();
         Self(send, recv)
     }
 
     async fn offer(fixture: &Fixture, from: &Endpoint, purpose: &str) -> Self {
-        let mut raw = Self::open(fixture, from).await;
+        let mut raw = Self::open(fixture, from, 2).await;
         let (block, size) = (4096_u32.to_le_bytes(), 8192_u64.to_le_bytes());
         let lengths = [purpose.len() as u8, 1, 0, 0, 0, 0, 0];
         raw.write(
             1,
-            &[&[15], &[1; 16], &block, &size, &lengths, purpose.as_bytes(), b"f", &KEY, &KEY],
+            &[&[15], &[1; 16], &block, &size, &lengths, purpose.as_bytes(), b"f", &KEY, &KEY, &[0]],
         )
         .await;
         raw

@@ -122,10 +122,7 @@ impl PeerGroup {
                 self.plan.start(peer);
                 self.attempts.insert(peer, attempt);
             }
-            GroupEvent::Requested { files, below, accepts_omitted_digests } => {
-                if let Some(attempt) = self.attempts.get_mut(&peer) {
-                    attempt.accepts_omitted_digests = accepts_omitted_digests;
-                }
+            GroupEvent::Requested { files, below } => {
                 self.plan.request(peer, files, below, Instant::now());
             }
         }

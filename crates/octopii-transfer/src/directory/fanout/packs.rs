@@ -70,10 +70,7 @@ pub(super) async fn relay(
     let fixed = compress.filter(|level| *level != AUTOMATIC);
     let Some((_, first)) = peers.first() else { return ChunkTiming::default() };
     let source = Arc::clone(&first.source);
-    let digests = PackDigests {
-        cache: first.plan.hash_cache.clone(),
-        are_omitted: peers.iter().all(|(_, attempt)| attempt.accepts_omitted_digests),
-    };
+    let digests = PackDigests { cache: first.plan.hash_cache.clone(), are_omitted: true };
     let PackChunk { bytes, parts, files, changed } =
         shared.executor.blocking(move || pack_all(&source.root, files, &digests, fixed)).await;
     let number: u64 = rand::random();

@@ -261,7 +261,6 @@ mod tests {
             mode: 0o644,
             modified,
             digest: None,
-            owner: None,
             sample: None,
             is_announced: false,
             on_change: crate::sender::changing::OnChange::Fail,

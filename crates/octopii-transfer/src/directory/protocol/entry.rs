@@ -26,7 +26,8 @@ const FLAG_OF_KIND: u8 = 2;
 /// Encoding of the entries in a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PageFormat {
-    /// The format of version 0.1.0. `checksum` is whether files have digests.
+    /// A sender of version 0.1.6 uses it for a plain copy. `checksum` is whether files have
+    /// digests.
     Plain {
         checksum: bool,
     },

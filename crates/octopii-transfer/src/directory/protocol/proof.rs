@@ -1,7 +1,4 @@
 //! Messages that keep a receiver from removing what the source has.
-//!
-//! A greeting tells both sides that the other is newer than 0.1.1. Older receivers take it for a
-//! comment, whereas a new flag would cost a refused offer in each transfer.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -10,30 +7,31 @@ use bytes::Bytes;
 
 use super::removed::plain_path;
 use super::{PAGE_BYTES, RECORDS, SourceStamp, Tag, encode, message};
+use crate::older_peer::OLDER_RECEIVER;
 use crate::protocol::framing::{Malformed, decode, flags};
 
 /// Maximum number of marks that fit into a message.
 pub(crate) const MAX_MARKS: usize = 400;
 
-/// Flags of a welcome.
+/// Flags of a greeting and of a welcome: a chunk of packs omits the digests of its files. Both are
+/// required.
+const OFFERS_OMITTED_DIGESTS: u8 = 4;
 const FLAG_OMITTED_DIGESTS: u8 = 1;
+/// Other flags of a welcome.
 const FLAG_DESCRIPTION: u8 = 2;
 const FLAG_COPIED: u8 = 4;
 
-/// Start of an exclude message that is a greeting. For earlier receivers, it is a comment.
+/// Start of an exclude message that is a greeting.
 const SOURCE: &str = "#octopii:source ";
 
-/// First message of a sender since version 0.1.2, which the receiver answers with [`welcome`]. Each
-/// side thus learns that the other one knows the messages of that version.
+/// The sender's message after the open message. The receiver answers with [`welcome`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct GreetingMessage {
     /// Whether the receiver names the entries of which it changes only the metadata.
     pub(crate) reports_corrections: bool,
-    /// Whether the sender knows the verdict `Similar`, and states what it excludes also without
+    /// Whether the sender accepts the verdict `Similar`, and states what it excludes also without
     /// removal.
     pub(crate) sends_digests: bool,
-    /// Whether the sender can omit the digests of the files in a chunk of packs.
-    pub(crate) can_omit_digests: bool,
     /// Whether the sender can send a [`SourceMessage`](super::SourceMessage), and the mode of a
     /// directory at its start.
     pub(crate) can_describe_source: bool,
@@ -51,13 +49,13 @@ pub(crate) fn greeting(message: &GreetingMessage) -> Bytes {
     let flags = flags(&[
         (message.reports_corrections, 1),
         (message.sends_digests, 2),
-        (message.can_omit_digests, 4),
+        (true, OFFERS_OMITTED_DIGESTS),
         (message.can_describe_source, 8),
     ]);
     encode(Tag::Exclude, &[&format!("{SOURCE}{flags:x}{numbers}").as_bytes()])
 }
 
-/// Returns `None` for any other exclude message.
+/// Returns `None` for any other exclude message, and if the required flag is missing.
 pub(crate) fn decode_greeting(body: &[u8]) -> Option<GreetingMessage> {
     let numbers = std::str::from_utf8(body).ok()?.strip_prefix(SOURCE)?.split(' ');
     let mut numbers = numbers.map(|number| u64::from_str_radix(number, 16).ok());
@@ -65,13 +63,14 @@ pub(crate) fn decode_greeting(body: &[u8]) -> Option<GreetingMessage> {
     let count = numbers.next()??;
     let reports_corrections = flags & 1 != 0;
     let sends_digests = flags & 2 != 0;
-    let can_omit_digests = flags & 4 != 0;
+    if flags & u64::from(OFFERS_OMITTED_DIGESTS) == 0 {
+        return None;
+    }
     let numbers: Vec<_> = numbers.take(MAX_MARKS).collect::<Option<_>>()?;
     let (marks, whole) = numbers.split_at_checked(count.try_into().ok()?)?;
     Some(GreetingMessage {
         reports_corrections,
         sends_digests,
-        can_omit_digests,
         can_describe_source: flags & 8 != 0,
         marks: marks.into(),
         whole: whole.into(),
@@ -83,9 +82,6 @@ pub(crate) fn decode_greeting(body: &[u8]) -> Option<GreetingMessage> {
 pub(crate) struct WelcomeMessage {
     /// Mark of the destination.
     pub(crate) destination: u64,
-    /// Only if the greeting has offered that, because senders before 0.1.5 refuse the longer
-    /// message.
-    pub(crate) accepts_omitted_digests: bool,
     /// Whether the sender must describe its source. Only if the greeting has offered that.
     pub(crate) wants_description: bool,
     /// What the existing files are a copy of. `None` if the receiver has none to compare.
@@ -94,11 +90,10 @@ pub(crate) struct WelcomeMessage {
 
 pub(crate) fn welcome(welcome: WelcomeMessage) -> Bytes {
     let flags = flags(&[
-        (welcome.accepts_omitted_digests, FLAG_OMITTED_DIGESTS),
+        (true, FLAG_OMITTED_DIGESTS),
         (welcome.wants_description, FLAG_DESCRIPTION),
         (welcome.copied.is_some(), FLAG_COPIED),
     ]);
-    let flags = if flags == 0 { None } else { Some(flags) };
     encode(Tag::Welcome, &[&welcome.destination, &flags, &welcome.copied])
 }
 
@@ -108,9 +103,11 @@ pub(crate) fn decode_welcome(body: &[u8]) -> Result<WelcomeMessage, Malformed> {
         let known = FLAG_OMITTED_DIGESTS | FLAG_DESCRIPTION | FLAG_COPIED;
         let unknown = "the receiver's welcome has an unknown flag";
         let flags = if r.0.is_empty() { 0 } else { r.flags(known, unknown)? };
+        if flags & FLAG_OMITTED_DIGESTS == 0 {
+            return Err(Malformed(&OLDER_RECEIVER));
+        }
         Ok(WelcomeMessage {
             destination,
-            accepts_omitted_digests: flags & FLAG_OMITTED_DIGESTS != 0,
             wants_description: flags & FLAG_DESCRIPTION != 0,
             copied: (flags & FLAG_COPIED != 0).then(|| r.source_stamp()).transpose()?,
         })

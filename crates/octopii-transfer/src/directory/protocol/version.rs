@@ -1,4 +1,4 @@
-//! Messages that replace the listed version of a wanted file.
+//! The message that replaces the listed version of a wanted file.
 
 use bytes::Bytes;
 use octopii_vfs::Timestamp;
@@ -6,7 +6,7 @@ use octopii_vfs::Timestamp;
 use super::chunk::is_small;
 use super::{SMALL, Tag, encode};
 use crate::Digest;
-use crate::protocol::framing::{BodyReader, Malformed, decode, flags};
+use crate::protocol::framing::{Malformed, decode, flags};
 use crate::protocol::inode::{Inode, MAX_INODE};
 
 /// Maximum length of the body of a saved message, in bytes.
@@ -20,11 +20,10 @@ const FLAG_ONLY_NAME: u8 = 2;
 pub(crate) struct NewFileVersion {
     pub(crate) entry: u64,
     pub(crate) size: u64,
-    /// `None` in a grown message, which changes only the size.
-    pub(crate) saved: Option<SavedVersion>,
+    pub(crate) saved: SavedVersion,
 }
 
-/// The fields that only a saved message has.
+/// Metadata and content of a new version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SavedVersion {
     pub(crate) mode: u16,
@@ -39,18 +38,18 @@ pub(crate) struct SavedVersion {
 }
 
 pub(crate) fn new_version(NewFileVersion { entry, size, saved }: &NewFileVersion) -> Bytes {
-    let Some(SavedVersion { mode, modified, inode, is_only_name, content }) = saved else {
-        return encode(Tag::Grown, &[entry, size]);
-    };
+    let SavedVersion { mode, modified, inode, is_only_name, content } = saved;
     let flags = flags(&[(inode.is_some(), FLAG_INODE), (*is_only_name, FLAG_ONLY_NAME)]);
     let (digest, content) =
         content.as_ref().map(|(digest, content)| (*digest, &content[..])).unzip();
     encode(Tag::Saved, &[entry, size, mode, modified, &flags, inode, &digest, &content])
 }
 
-/// Decodes a grown or a saved message.
-pub(crate) fn decode_new_version(tag: Tag, body: &Bytes) -> Result<NewFileVersion, Malformed> {
-    let saved = |r: &mut BodyReader<'_>, size| {
+pub(crate) fn decode_new_version(body: &Bytes) -> Result<NewFileVersion, Malformed> {
+    decode(body, |r| {
+        let entry = r.u64()?;
+        let size = r.u64()?;
+        i64::try_from(size).map_err(|_| Malformed("a file is too long"))?;
         let mode = r.mode()?;
         let modified = r.time()?;
         let flags = r.flags(
@@ -60,22 +59,8 @@ pub(crate) fn decode_new_version(tag: Tag, body: &Bytes) -> Result<NewFileVersio
         let inode = (flags & FLAG_INODE != 0).then(|| r.inode()).transpose()?;
         let content = || Ok((Digest(r.array()?), body.slice_ref(r.take(size as usize)?)));
         let content = is_small(size).then(content).transpose()?;
-        Ok(SavedVersion {
-            mode,
-            modified,
-            inode,
-            is_only_name: flags & FLAG_ONLY_NAME != 0,
-            content,
-        })
-    };
-    decode(body, |r| {
-        let entry = r.u64()?;
-        let size = r.u64()?;
-        i64::try_from(size).map_err(|_| Malformed("a file is too long"))?;
-        Ok(NewFileVersion {
-            entry,
-            size,
-            saved: (tag == Tag::Saved).then(|| saved(r, size)).transpose()?,
-        })
+        let is_only_name = flags & FLAG_ONLY_NAME != 0;
+        let saved = SavedVersion { mode, modified, inode, is_only_name, content };
+        Ok(NewFileVersion { entry, size, saved })
     })
 }

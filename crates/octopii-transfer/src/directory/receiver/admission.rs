@@ -123,7 +123,7 @@ async fn admit(
     let mut claim = WriteRequest {
         transfer: id,
         source: open.source,
-        origin: open.origin.unwrap_or_default(),
+        origin: open.origin,
         peer,
         delete,
         dry_run,

@@ -79,7 +79,7 @@ impl DecisionApplier {
         Self {
             vfs: Arc::clone(&service.vfs),
             requests: FileRequester::new(Arc::clone(service), to.limits.bytes, &open),
-            overlap: Arc::new(SourceOverlap::of_origin(open.origin)),
+            overlap: Arc::default(),
             open,
             to,
             conventions,
@@ -208,8 +208,7 @@ impl DecisionApplier {
             return Ok(None);
         }
         let dir = ReplacedDir::new(place.root, &place.listed.path);
-        let may_remove = self.open.delete && self.open.is_extended;
-        if !dir.is_empty && !may_remove {
+        if !dir.is_empty && !self.open.delete {
             return Err(EntryFailure::new(FailureReason::NameConflict, self.conventions.not_empty));
         }
         Ok(Some(dir))

@@ -200,40 +200,37 @@ impl ReceiverDisk {
         let Some(mut listed) = self.checker.awaited_files().take(entry) else {
             return Ok(None);
         };
-        if listed.has_grown || (size <= listed.size && saved.is_none()) {
-            return Err(Malformed(
-                "the sender's report of a changed file is a duplicate, or has an invalid size",
-            ));
+        if listed.has_grown {
+            return Err(Malformed("the sender has reported a changed file twice"));
         }
         let path = listed.path.clone();
-        let mut pack = Vec::new();
-        if let Some(SavedVersion { mode, modified, inode, is_only_name, content }) = saved {
-            if inode.is_some() != listed.metadata.archived.is_some() {
-                return Err(Malformed(
-                    "the sender sent two versions of a file, and only one of them has `--archive` \
-                     metadata",
-                ));
-            }
-            // The window of the sender does not cover these attributes.
-            let rules = &self.checker.archive;
-            if inode.as_ref().is_some_and(|inode| inode.cost() > 0)
-                && rules.cost() > ATTRIBUTE_WINDOW / 2
-            {
-                let why = "changed during the transfer, and the receiver had no buffer space for \
-                     its new extended attributes: send it again";
-                return Ok(Some(Err(SettledEntry::failed(
-                    entry,
-                    path,
-                    EntryFailure::new(FailureReason::Changed, why),
-                ))));
-            }
-            if is_only_name {
-                self.checker.forbid_links_to(entry);
-            }
-            let stated = ListedMetadata { mode: mode.into(), modified, inode };
-            listed.metadata = listed.metadata.renewed(rules, &path, stated);
-            pack.extend(content.map(|content| PackedFile { entry, content: Ok(content) }));
+        let SavedVersion { mode, modified, inode, is_only_name, content } = saved;
+        if inode.is_some() != listed.metadata.archived.is_some() {
+            return Err(Malformed(
+                "the sender sent two versions of a file, and only one of them has `--archive` \
+                 metadata",
+            ));
         }
+        // The window of the sender does not cover these attributes.
+        let rules = &self.checker.archive;
+        if inode.as_ref().is_some_and(|inode| inode.cost() > 0)
+            && rules.cost() > ATTRIBUTE_WINDOW / 2
+        {
+            let why = "changed during the transfer, and the receiver had no buffer space for \
+                 its new extended attributes: send it again";
+            return Ok(Some(Err(SettledEntry::failed(
+                entry,
+                path,
+                EntryFailure::new(FailureReason::Changed, why),
+            ))));
+        }
+        if is_only_name {
+            self.checker.forbid_links_to(entry);
+        }
+        let stated = ListedMetadata { mode: mode.into(), modified, inode };
+        listed.metadata = listed.metadata.renewed(rules, &path, stated);
+        let pack =
+            Vec::from_iter(content.map(|content| PackedFile { entry, content: Ok(content) }));
         let requested = self.checker.requests_mut().grow(&self.root, entry, listed, size);
         Ok(Some(requested.map(|()| pack).map_err(|why| SettledEntry::failed(entry, path, why))))
     }

@@ -19,7 +19,6 @@ use super::requested::{RequestedFile, RequestedFiles};
 use crate::directory::protocol::chunk::{
     MAX_PACKS, PACKS, PACKS_AT_ONCE, is_small, parse_chunk_meta,
 };
-use crate::protocol::ResumeKey;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::sweep::PartialFileSweeper;
 use crate::receiver::state::ParentTransfers;
@@ -218,9 +217,9 @@ impl ParentTransfers for TreeSessions {
         self.find(offer).map(|(session, _)| session.hash_cache.clone()).unwrap_or_default()
     }
 
-    fn begin_partial(&self, offer: &Offer, key: ResumeKey) -> Option<PartialName> {
+    fn begin_partial(&self, offer: &Offer) -> Option<PartialName> {
         let (session, wanted) = self.find_large(offer)?;
-        Some(session.staging.begin_partial(&wanted, key))
+        Some(session.staging.begin_partial(&wanted))
     }
 
     fn schedule_sweep(&self, offer: &Offer, sweeper: &PartialFileSweeper) -> Vec<PartialName> {

@@ -30,6 +30,7 @@ use crate::directory::protocol::{
 };
 use crate::directory::receiver::policy::ReceivedTree;
 use crate::directory::report::PreviousAttempts;
+use crate::older_peer::OLDER_SENDER;
 use crate::plan::exclude::Exclude;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::policy::notify;
@@ -112,7 +113,6 @@ pub(super) async fn receive(accepted: AcceptedTree, send: SendStream, mut recv: 
         ended: None,
         exclude: Exclude::default(),
         over_limit: None,
-        can_ask: false,
         reports_corrections: false,
         tracked: &tracked,
     };
@@ -173,8 +173,6 @@ struct TreeReceiver<'a> {
     exclude: Exclude,
     /// Set once there are too many entries to remove. The transfer then ends with this error.
     over_limit: Option<TransferError>,
-    /// Whether the sender looks unlisted names up again. Earlier versions do not.
-    can_ask: bool,
     /// Whether the sender wants to know the entries of which only the metadata changes.
     reports_corrections: bool,
     tracked: &'a TrackedTransfer,
@@ -198,6 +196,7 @@ impl TreeReceiver<'_> {
         mut arrivals: mpsc::UnboundedReceiver<VerifiedLargeFile>,
     ) -> Result<Digest, TransferError> {
         enqueue(self.out, ready).await?;
+        self.answer_greeting(&mut incoming).await?;
         loop {
             self.activity.check_running()?;
             if let Some(manifest) = self.settled() {
@@ -245,6 +244,37 @@ impl TreeReceiver<'_> {
         }
     }
 
+    /// Reads the greeting, and sends the welcome. Nothing may precede the greeting, because only
+    /// its marks keep the transfer from removing or overwriting its own source.
+    async fn answer_greeting(
+        &mut self,
+        incoming: &mut mpsc::Receiver<TreeMessage>,
+    ) -> Result<(), TransferError> {
+        let greeting = match incoming.recv().await {
+            Some(TreeMessage { tag: Tag::Exclude, body }) => protocol::decode_greeting(&body),
+            Some(_) => None,
+            // The reader has failed. Its future returns the error.
+            None => std::future::pending().await,
+        };
+        let Some(greeting) = greeting else { return Err(TransferError::Protocol(&OLDER_SENDER)) };
+
+        self.reports_corrections = greeting.reports_corrections;
+        self.disk.lock().search =
+            (greeting.sends_digests && !self.request.dry_run).then(<_>::default);
+        let vfs = Arc::clone(&self.shared.vfs);
+        let can_describe_source = greeting.can_describe_source;
+        let destination = self.with_disk(move |disk| disk.check_overlap(&*vfs, &greeting)).await?;
+
+        let welcome = {
+            let root = &self.disk.lock().root;
+            let wants_description = can_describe_source && root.precedence.is_some();
+            let history = root.history.as_ref().filter(|_| wants_description);
+            let copied = history.and_then(|history| history.copied());
+            protocol::WelcomeMessage { destination, wants_description, copied }
+        };
+        enqueue(self.out, protocol::welcome(welcome)).await
+    }
+
     fn commit_readiness(&self, lacks_space: bool) -> CommitReadiness {
         let disk = self.disk.lock();
         let has_staged = |files, bytes| disk.staged.len() >= files || disk.staged_bytes >= bytes;
@@ -275,32 +305,9 @@ impl TreeReceiver<'_> {
     ) -> Result<(), TransferError> {
         match tag {
             Tag::Exclude if self.disk.lock().listed_entries() == 0 => {
-                // The sender's greeting shares this tag with its patterns.
-                let Some(greeting) = protocol::decode_greeting(&body) else {
-                    self.exclude = protocol::decode_exclude(&body)?;
-                    self.disk.lock().checker.protected = self.exclude.clone();
-                    return Ok(());
-                };
-                self.can_ask = true;
-                self.reports_corrections = greeting.reports_corrections;
-                self.disk.lock().search =
-                    (greeting.sends_digests && !self.request.dry_run).then(<_>::default);
-                let vfs = Arc::clone(&self.shared.vfs);
-                let accepts_omitted_digests = greeting.can_omit_digests;
-                let can_describe_source = greeting.can_describe_source;
-                let mark = self.with_disk(move |disk| disk.check_overlap(&*vfs, &greeting)).await?;
-                let welcome = {
-                    let root = &self.disk.lock().root;
-                    let wants_description = can_describe_source && root.precedence.is_some();
-                    let history = root.history.as_ref().filter(|_| wants_description);
-                    protocol::WelcomeMessage {
-                        destination: mark,
-                        accepts_omitted_digests,
-                        wants_description,
-                        copied: history.and_then(|history| history.copied()),
-                    }
-                };
-                enqueue(self.out, protocol::welcome(welcome)).await
+                self.exclude = protocol::decode_exclude(&body)?;
+                self.disk.lock().checker.protected = self.exclude.clone();
+                Ok(())
             }
             Tag::Source if self.disk.lock().listed_entries() == 0 => {
                 let source = protocol::decode_source(&body)?;
@@ -335,8 +342,8 @@ impl TreeReceiver<'_> {
                 let settled = self.with_disk(move |disk| disk.unpack(unpack)).await?;
                 self.report_outcomes(settled).await
             }
-            Tag::Grown | Tag::Saved => {
-                let version = protocol::decode_new_version(tag, &body)?;
+            Tag::Saved => {
+                let version = protocol::decode_new_version(&body)?;
                 let entry = version.entry;
                 let settled = match self.with_disk(move |disk| disk.change_version(version)).await?
                 {
@@ -479,20 +486,13 @@ impl TreeReceiver<'_> {
         let messages: Vec<_> = {
             let mut disk = self.disk.lock();
             disk.outcome_log.warnings = disk.root.warnings.take(&disk.root.path);
-            // Only a sender that states its origin can read warnings.
-            if self.request.origin.is_some() {
-                disk.outcome_log.warnings.iter().map(protocol::warning).collect()
-            } else {
-                Vec::new()
-            }
+            disk.outcome_log.warnings.iter().map(protocol::warning).collect()
         };
         self.tell(messages).await
     }
 
     async fn tell(&self, messages: Vec<Bytes>) -> Result<(), TransferError> {
-        // Only a sender that answers questions knows advice.
-        let advice =
-            if self.can_ask { self.disk.lock().root.warnings.take_advice() } else { Vec::new() };
+        let advice = self.disk.lock().root.warnings.take_advice();
         for message in advice.iter().map(|text| protocol::advice(text)).chain(messages) {
             enqueue(self.out, message).await?;
         }

@@ -55,8 +55,8 @@ pub(crate) struct TargetDir {
     is_never_updated: bool,
     /// `None` if another program has created the root, and in a dry run.
     owner: Option<OwnerRecord>,
-    /// Empty in a dry run.
-    locks: Arc<Vec<Box<dyn LockGuard>>>,
+    /// `None` in a dry run.
+    lock: Option<Arc<dyn LockGuard>>,
     /// The same directory as `base` in a dry run.
     read_only: Option<Arc<ReadOnlyDir>>,
 }
@@ -103,7 +103,7 @@ impl TargetDir {
 
     /// Returns a handle to the lock, for work that can continue after the transfer has ended.
     pub(crate) fn lock(&self) -> impl Send + use<> {
-        Arc::clone(&self.locks)
+        self.lock.clone()
     }
 
     /// Fails if this is a dry run and its outcome cannot be predicted.
@@ -160,11 +160,7 @@ impl TargetDir {
         self.owner.is_some_and(|owner| !owner.has_creation_time())
     }
 
-    fn remove_beside(&mut self) {
-        // An open lock file would keep its directory on a network file system.
-        if let Some(locks) = Arc::get_mut(&mut self.locks) {
-            locks.truncate(1);
-        }
+    fn remove_beside(&self) {
         if let Err(e) = self.record.remove_beside() {
             tracing::warn!(dir = %self.base_path.display(), "cannot remove hidden files: {e}");
         }

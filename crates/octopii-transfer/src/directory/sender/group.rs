@@ -27,7 +27,7 @@ pub(crate) enum GroupEvent {
     /// A new attempt has started.
     Started(GroupAttempt),
     /// The peer needs these files. It has requested all files below this entry that it needs.
-    Requested { files: Vec<FileRequest>, below: u64, accepts_omitted_digests: bool },
+    Requested { files: Vec<FileRequest>, below: u64 },
 }
 
 /// An attempt to transfer the directory to one peer. It has ended when `deliveries` is closed.
@@ -38,8 +38,6 @@ pub(crate) struct GroupAttempt {
     pub(crate) plan: Arc<TransferPlan>,
     /// Compression level, if the peer accepts compressed packs.
     pub(crate) compress: Option<i32>,
-    /// Known from the first request on, which follows the welcome of the peer.
-    pub(crate) accepts_omitted_digests: bool,
     pub(crate) large: Arc<LargeFileProgress>,
     /// The window of the transfer limits this channel, because each file is delivered once.
     pub(crate) deliveries: mpsc::UnboundedSender<GroupDelivery>,

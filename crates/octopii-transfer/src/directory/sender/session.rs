@@ -4,8 +4,6 @@
 //! requested files. The writer writes both to the stream. The reader receives verdicts and results.
 //! The sender keeps no state of entries that have an outcome, and `WINDOW` limits the others.
 
-mod capabilities;
-mod compat;
 mod files;
 pub(super) mod pending;
 
@@ -23,7 +21,6 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::capabilities::TreeCapabilities;
 use self::files::FileSender;
 use super::TreeSender;
 use super::lookup::{look_up, spare_missing_disks};
@@ -37,6 +34,7 @@ use crate::directory::protocol::{
     self, ATTRIBUTE_WINDOW, MAX_WARNINGS, OpenMessage, PAGE_BYTES, PAGE_ENTRIES, PageFormat,
     ReadyMessage, Tag, WINDOW, WelcomeMessage,
 };
+use crate::older_peer::{OLDER_RECEIVER, explain_unparsed};
 use crate::plan::progress::{Phase, Progress, TreeProgress};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::warnings::MAX_ADVICE;
@@ -88,7 +86,7 @@ impl TreeSender {
         open: &OpenMessage,
     ) -> Result<TreeMessage, TransferError> {
         let mut opening = protocol::opening(open);
-        if open.origin.is_some() && self.greets_at_once() {
+        if self.greets_at_once() {
             opening = [opening, self.greeting(&open.name).await].concat().into();
         }
         let sent = send.write_chunk(opening).await;
@@ -123,25 +121,16 @@ impl TreeSender {
         mut recv: RecvStream,
         mut walk: SourceWalk,
     ) -> Result<(PathBuf, Digest), TransferError> {
-        let mut open = self.opening(&walk)?;
-        let mut answer = self.offer(&mut send, &mut recv, &open).await?;
-        if let Some(fallback) = self.fall_back(&answer, &mut walk)? {
-            open = fallback;
-            drop((send, recv));
-            (send, recv) = self.shared.open(connection, StreamKind::Tree).await?;
-            answer = self.offer(&mut send, &mut recv, &open).await?;
-        }
+        let answer = self.offer(&mut send, &mut recv, &self.opening()?).await?;
         let ready = self.read_ready(answer)?;
         let _in_flight = connection.queue_for(self.shared.class, StreamKind::Tree).start();
-        let capabilities = TreeCapabilities::new(&open, &ready);
-        self.state.lock().capabilities = capabilities;
 
-        let format = open.format();
         let ReadyMessage { decompresses, has_directories_last, name } = ready;
-        if capabilities.accepts_greeting() && !self.greets_at_once() {
+        if !self.greets_at_once() {
             send.write_chunk(self.greeting(&name).await).await.map_err(TransferError::Lost)?;
         }
         walk.has_directories_last = has_directories_last;
+        self.state.lock().has_directories_last = has_directories_last;
         let name = PathBuf::from(OsString::from_vec(name));
         let compress = if decompresses { self.plan.compress } else { None };
 
@@ -161,7 +150,7 @@ impl TreeSender {
         let sending_content = async move {
             self.send_preamble(&pages, &mut walk).await?;
             let serving = FileSender::start(self, connection, packs, compress).await;
-            tokio::try_join!(self.send_manifest(walk, format, pages), serving.run())?;
+            tokio::try_join!(self.send_manifest(walk, pages), serving.run())?;
             Ok::<_, TransferError>(())
         };
 
@@ -191,15 +180,9 @@ impl TreeSender {
         if !has_sending_ended {
             await_receipts(sending_content, connection).await;
         }
-        self.explain_missing_removal();
         // The receiver has everything, so the end of the stream needs neither a wait nor a check.
         self.shared.executor.spawn(timeout(Duration::from_secs(1), writing));
         Ok((name, digest))
-    }
-
-    /// Returns what the receiver is known to support. Locks the state.
-    fn capabilities(&self) -> TreeCapabilities {
-        self.state.lock().capabilities
     }
 
     /// Reads the answer to the offer.
@@ -210,7 +193,7 @@ impl TreeSender {
         let ready = match tag {
             Tag::Ready => protocol::decode_ready(&body)?,
             Tag::Refuse => {
-                let refusal = self.explain_refusal(protocol::decode_refusal(&body)?);
+                let refusal = explain_unparsed(protocol::decode_refusal(&body)?);
                 return Err(TransferError::from_peer(self.addr, refusal, false));
             }
             Tag::Fail => {
@@ -239,7 +222,7 @@ impl TreeSender {
     async fn welcome(&self) -> WelcomeMessage {
         loop {
             let changed = self.changed.notified();
-            if let Some(welcome) = self.capabilities().welcome() {
+            if let Some(welcome) = self.state.lock().welcome {
                 return welcome;
             }
             changed.await;
@@ -253,27 +236,34 @@ impl TreeSender {
         pages: &mpsc::Sender<Bytes>,
         walk: &mut SourceWalk,
     ) -> Result<(), TransferError> {
-        let is_greeted = self.capabilities().accepts_greeting();
-        if is_greeted {
-            let welcome = self.welcome().await;
-            let is_partial = self.plan.changed.as_ref().is_some_and(|dirs| !dirs.is_all());
-            walk.has_optional = is_partial && self.plan.exclude.has_search();
-            // A receiver that removes entries refuses a destination inside the source itself, but
-            // cannot find it behind a link.
-            if !self.plan.delete || self.plan.copy_links.is_on() {
-                walk.destination = welcome.destination;
+        // A receiver that ignores the greeting would not notice that it removes the source. Such a
+        // receiver stays idle. A silent one has failed after one idle timeout.
+        let patience = self.plan.idle_timeout.saturating_mul(2);
+        let welcome = tokio::select! {
+            biased;
+            welcome = self.welcome() => welcome,
+            _ = self.activity.inactive(patience) => {
+                return Err(TransferError::Protocol(&OLDER_RECEIVER));
             }
-            if welcome.wants_description {
-                enqueue(pages, protocol::source(&walk.describe_source(welcome.copied))).await?;
-            } else {
-                walk.assume_unknown_copy();
-            }
+        };
+
+        let is_partial = self.plan.changed.as_ref().is_some_and(|dirs| !dirs.is_all());
+        walk.has_optional = is_partial && self.plan.exclude.has_search();
+        // A receiver that removes entries refuses a destination inside the source itself, but
+        // cannot find it behind a link.
+        if !self.plan.delete || self.plan.copy_links.is_on() {
+            walk.destination = welcome.destination;
         }
+        if welcome.wants_description {
+            enqueue(pages, protocol::source(&walk.describe_source(welcome.copied))).await?;
+        } else {
+            walk.assume_unknown_copy();
+        }
+
         let protected = match self.plan.exclude.protected() {
             protected if self.plan.delete => Some(protected?),
             // The patterns also limit the search for moved files.
-            protected if is_greeted => protected.ok(),
-            _ => None,
+            protected => protected.ok(),
         };
         if let Some(protected) = protected.filter(|patterns| !patterns.as_text().is_empty()) {
             enqueue(pages, protocol::exclude(&protected)).await?;
@@ -281,7 +271,7 @@ impl TreeSender {
         Ok(())
     }
 
-    fn opening(&self, walk: &SourceWalk) -> Result<OpenMessage, TransferError> {
+    fn opening(&self) -> Result<OpenMessage, TransferError> {
         let name =
             self.plan.name.as_deref().map(crate::decode_name).or_else(|| self.source.name.clone());
         let name = name.ok_or(TransferError::InvalidOptions(
@@ -290,13 +280,13 @@ impl TreeSender {
         Ok(OpenMessage {
             id: self.id,
             source: self.source_id.digest,
-            origin: Some(self.source_id.origin),
-            checksum: walk.checksum,
+            origin: self.source_id.origin,
+            checksum: self.plan.checksum,
             delete: self.plan.delete,
             max_delete: if self.spares_copy { Some(0) } else { self.max_delete },
             dry_run: self.plan.dry_run,
             compressed: self.plan.compress.is_some(),
-            is_extended: walk.is_extended,
+            is_extended: true,
             purpose: self.plan.purpose.clone(),
             name: name.into_vec(),
             meta: self.plan.meta.clone(),
@@ -308,7 +298,6 @@ impl TreeSender {
     async fn send_manifest(
         &self,
         mut walk: SourceWalk,
-        format: PageFormat,
         out: mpsc::Sender<Bytes>,
     ) -> Result<(), TransferError> {
         let mut manifest = Sha256::new();
@@ -332,32 +321,28 @@ impl TreeSender {
                 .shared
                 .executor
                 .blocking(move || {
-                    next_page(&mut walk, format, &activity).map(|(steps, body)| (walk, steps, body))
+                    next_page(&mut walk, &activity).map(|(steps, body)| (walk, steps, body))
                 })
                 .await?;
             walk = rest;
             self.settle_unlisted(walk.take_unlisted());
             if steps.is_empty() {
                 let manifest = Digest(manifest.digest());
-                let (entries, is_complete) = {
+                let entries = {
                     let mut state = self.state.lock();
                     state.outcome_log.warnings.extend(walk.warnings.take("".as_ref()));
                     state.manifest = Some(manifest);
                     state.progress.complete = true;
-                    // Extended pages mark each incomplete directory.
-                    (
-                        state.next,
-                        state.capabilities.has_extended_pages() || state.outcome_log.is_complete(),
-                    )
+                    state.next
                 };
                 self.changed.notify_waiters();
                 if let Some(description) = walk.final_description() {
                     enqueue(&out, protocol::source(&description)).await?;
                 }
-                return enqueue(&out, protocol::end(entries, manifest, is_complete)).await;
+                return enqueue(&out, protocol::end(entries, manifest)).await;
             }
             manifest.update(&body);
-            let page = protocol::page(steps.len(), &body, format);
+            let page = protocol::page(steps.len(), &body, PageFormat::Extended);
             self.state.lock().add(steps);
             enqueue(&out, page).await?;
         }
@@ -429,7 +414,7 @@ impl TreeSender {
                 }
                 Tag::Welcome => {
                     let welcome = protocol::decode_welcome(&body)?;
-                    self.state.lock().capabilities.add_welcome(welcome);
+                    self.state.lock().welcome = Some(welcome);
                     self.changed.notify_waiters();
                     continue;
                 }
@@ -536,14 +521,13 @@ async fn await_receipts(working: impl Future, connection: &Connection) {
 /// Returns the entries of the next page and their encoding. Both are empty at the end. Blocks.
 fn next_page(
     walk: &mut SourceWalk,
-    format: PageFormat,
     activity: &TransferActivity,
 ) -> Result<(Vec<ListedEntry>, Vec<u8>), TransferError> {
     let mut steps = Vec::new();
     let mut body = Vec::new();
     while steps.len() < PAGE_ENTRIES && body.len() < PAGE_BYTES {
         let Some(step) = walk.next(&|| activity.work())? else { break };
-        protocol::put_entry(&mut body, &step.entry, format);
+        protocol::put_entry(&mut body, &step.entry, PageFormat::Extended);
         steps.push(step);
     }
     Ok((steps, body))

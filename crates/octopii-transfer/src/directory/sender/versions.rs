@@ -41,8 +41,6 @@ pub(crate) struct FileRequest {
     pub(crate) mode: u16,
     pub(crate) modified: Timestamp,
     pub(crate) digest: Option<Digest>,
-    /// User and group, if the receiver sets them.
-    pub(crate) owner: Option<(u32, u32)>,
     /// Sample of the content, if the file is longer than in the manifest. Only such a file can grow
     /// further.
     pub(crate) sample: Option<Digest>,
@@ -60,13 +58,6 @@ pub(super) struct ChangedFile {
 }
 
 impl ChangedFile {
-    /// Returns whether the new length describes this version. A receiver that gets only that sets
-    /// the listed mode and owner. They must not disclose a private file that has taken the name.
-    pub(super) fn has_only_grown(&self, listed: &FileRequest) -> bool {
-        let FileRequest { size, mode, owner, .. } = self.request;
-        size > listed.size && (mode, owner) == (listed.mode, listed.owner)
-    }
-
     /// Reads a small file. Returns `None` if the file has changed again, other than by growth.
     /// Blocks.
     fn confirm(mut self, root: &DirHandle) -> Option<Self> {
@@ -194,9 +185,8 @@ impl FileRequest {
             saved.inode = Some(Inode { modified: stated, ..Inode::new(&status, attributes, warn) });
             saved.is_only_name = status.links <= 1;
         }
-        let owner = saved.inode.as_ref().and_then(|inode| inode.owner);
         let request =
-            Self { size, mode, modified, digest: None, owner, sample, is_announced: true, ..self };
+            Self { size, mode, modified, digest: None, sample, is_announced: true, ..self };
         Ok(ChangedFile { request, file, saved })
     }
 
@@ -261,7 +251,6 @@ fn read_checked(source: &DirFile, content: &mut Vec<u8>) -> Option<Digest> {
 #[expect(clippy::disallowed_methods, reason = "changes the real thing from beside")]
 mod tests {
     use std::fs;
-    use std::os::unix::fs::PermissionsExt;
 
     use octopii_vfs::{RealVfs, Vfs};
 
@@ -279,20 +268,11 @@ mod tests {
             mode: 0o644,
             modified: Timestamp::default(),
             digest: None,
-            owner: None,
             sample: None,
             is_announced: false,
             on_change: OnChange::Fail,
         };
         fs::write(&path, "one").unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        let has_only_grown = |listed: &FileRequest| {
-            listed.clone().reopen(&root, listed.owner.is_some()).unwrap().has_only_grown(listed)
-        };
-        assert!(!has_only_grown(&listed));
-        let listed = FileRequest { mode: 0o600, ..listed };
-        assert!(!has_only_grown(&FileRequest { owner: Some((u32::MAX, 0)), ..listed.clone() }));
-        assert!(has_only_grown(&listed));
         let grown = listed.reopen(&root, false).unwrap().request;
         fs::write(&path, "one two").unwrap();
         let mut content = Vec::new();

@@ -18,14 +18,14 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{Attributes, ChangedDirs, DirHandle, Names, Timestamp, Vfs};
+use octopii_vfs::{Attributes, DirHandle, Names, Timestamp, Vfs};
 
 use self::hard_links::HardLinkTable;
 use self::hidden_changes::{DirMoves, HiddenChanges};
 use super::entry_errors::{unreadable, vanished};
 use super::visited::VisitedEntries;
 use crate::directory::overlap::{UNKNOWN, leads_into_destination, mark};
-use crate::directory::path::{EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_NAME};
+use crate::directory::path::MAX_NAME;
 use crate::directory::protocol::directory_mark;
 use crate::directory::protocol::{ManifestEntry, SourceMessage, SourceStamp};
 use crate::plan::RELEASE;
@@ -57,13 +57,9 @@ pub(crate) struct SourceWalk {
     /// Path of the current directory, from the root.
     path: PathBuf,
     plan: Arc<TransferPlan>,
-    /// Whether the receiver gets extended pages.
-    pub(crate) is_extended: bool,
     /// Whether the receiver wants the order of rsync. Subdirectories then follow all other entries
     /// and begin with their metadata, and each name of a file is a full entry.
     pub(crate) has_directories_last: bool,
-    /// Whether all files have digests.
-    pub(crate) checksum: bool,
     /// The state of the source before the first listing.
     stamp: SourceStamp,
     /// Present if the receiver has got it. A directory then states its mode at its start.
@@ -72,7 +68,6 @@ pub(crate) struct SourceWalk {
     has_seen_acl: bool,
     /// `None` if the receiver compares no file by its size and time.
     hidden_changes: Option<HiddenChanges>,
-    max_depth: usize,
     /// Failures without an entry in the manifest.
     unlisted: Vec<(PathBuf, EntryError)>,
     /// Number of the next entry.
@@ -81,7 +76,7 @@ pub(crate) struct SourceWalk {
     /// Entries that searches have found ahead of the walk. The directories above them need no
     /// further search.
     found: Vec<PathBuf>,
-    /// Whether the receiver knows optional directories.
+    /// Whether the manifest can have optional directories.
     pub(crate) has_optional: bool,
     /// Latest optional directory. The directories below it need no further search.
     optional: Option<PathBuf>,
@@ -125,11 +120,8 @@ impl SourceWalk {
             is_view: false,
             levels: Vec::new(),
             path: PathBuf::new(),
-            is_extended: true,
             has_directories_last: false,
-            checksum: plan.checksum,
             plan,
-            max_depth: MAX_DEPTH,
             unlisted: Vec::new(),
             next: 0,
             hard_links: HardLinkTable::default(),
@@ -142,15 +134,6 @@ impl SourceWalk {
         };
         walk.enter(Path::new(""), &walk.root.status(Path::new(""))?)?;
         Ok(walk)
-    }
-
-    /// Limits the walk to what a receiver of version 0.1.0 can take. Call it before the first
-    /// entry.
-    pub(crate) fn use_earlier_format(&mut self) {
-        self.max_depth = EARLIER_MAX_DEPTH;
-        self.is_extended = false;
-        // Only extended pages can have digests for some files.
-        self.checksum |= has_replaced(&self.plan);
     }
 
     /// Prepares the walk for a receiver that wants a description of the source, and returns that
@@ -284,10 +267,6 @@ enum WalkError {
     InDestination,
     Unreadable(Vec<u8>, io::Error),
     LeftOut(Vec<u8>, EntryError),
-}
-
-fn has_replaced(plan: &TransferPlan) -> bool {
-    plan.changed.as_ref().is_some_and(ChangedDirs::has_replaced)
 }
 
 fn failed(name: &[u8], error: io::Error) -> WalkError {

@@ -5,10 +5,6 @@
 //! partial file then belongs to its destination, and only the digest of its content decides whether
 //! the transfer continues it.
 
-use std::path::Path;
-
-use octopii_vfs::Vfs;
-
 use super::journal::JournalHeader;
 use super::name::PartialName;
 use crate::protocol::{MAX_BLOCK, ResumeKey};
@@ -16,15 +12,13 @@ use crate::protocol::{MAX_BLOCK, ResumeKey};
 /// The key in the journal of a partial file that belongs to its destination.
 pub(crate) const ANY_SENDER: ResumeKey = ResumeKey([0; ResumeKey::LEN]);
 
-/// The name of a partial file, and the journals that are valid for it.
+/// The name of a partial file, and the header of its journal.
 #[derive(Debug, Clone)]
 pub(crate) struct PartialIdentity {
     pub(super) name: PartialName,
     pub(super) naming: PartialNaming,
-    /// The header of a new journal.
     pub(super) header: JournalHeader,
-    /// The header with the sender's key. Version 0.1.4 writes it over ssh too.
-    pub(super) offered: JournalHeader,
+    pub(super) is_for_any_sender: bool,
 }
 
 /// Where the name of a partial file comes from.
@@ -41,7 +35,7 @@ impl PartialIdentity {
     /// Returns the identity that belongs to the resume key of an offer.
     pub(crate) fn of_key(offered: JournalHeader) -> Self {
         let name = PartialName::of_key(offered.key);
-        Self { name, naming: PartialNaming::Key, header: offered, offered }
+        Self { name, naming: PartialNaming::Key, header: offered, is_for_any_sender: false }
     }
 
     /// Uses the name that a directory has chosen in its staging directory.
@@ -49,30 +43,20 @@ impl PartialIdentity {
         Self { name, naming: PartialNaming::Staging, ..self }
     }
 
-    /// Lets any transfer of this user to `file_name` in `dir` continue the partial file. `key`
-    /// is that of [`ANY_SENDER`] in the layout of the file. Blocks.
-    pub(crate) fn for_any_sender(
-        mut self,
-        vfs: &dyn Vfs,
-        dir: &Path,
-        file_name: &str,
-        key: ResumeKey,
-    ) -> Self {
+    /// Lets any transfer of this user to `file_name` continue the partial file. `key` is that of
+    /// [`ANY_SENDER`] in the layout of the file.
+    pub(crate) fn for_any_sender(mut self, file_name: &str, key: ResumeKey) -> Self {
+        self.is_for_any_sender = true;
         self.header.key = key;
         // A transfer to several hosts has smaller blocks than one to a single host.
         if MAX_BLOCK.is_multiple_of(self.header.block_size) {
             self.header.block_size = MAX_BLOCK;
         }
 
-        // Version 0.1.4 has named the file after the key.
-        if self.naming == PartialNaming::Key && vfs.metadata(&self.name.file_in(dir)).is_err() {
+        if self.naming == PartialNaming::Key {
             self.name = PartialName::of_single_file(file_name);
             self.naming = PartialNaming::Destination;
         }
         self
-    }
-
-    pub(super) fn is_for_any_sender(&self) -> bool {
-        self.header.key != self.offered.key
     }
 }

@@ -129,7 +129,7 @@ impl PartialFile {
         };
         let failed = |e| TransferError::store("creating a file in", dir, e);
         let is_new = temporary.file.is_empty().map_err(failed)?;
-        if !is_new && identity.is_for_any_sender() && temporary.reset_metadata().is_err() {
+        if !is_new && identity.is_for_any_sender && temporary.reset_metadata().is_err() {
             // The drop removes the file.
             return Ok(None);
         }
@@ -138,19 +138,13 @@ impl PartialFile {
         let stored = temporary.file.len().map_err(failed)?;
         // The end of a longer version must not remain behind the new content.
         if identity.header.size.is_none_or(|size| stored <= size) {
-            for header in [identity.header, identity.offered] {
-                let resumed = Journal::resume(header, FileHandle::clone(&journal), stored);
-                match resumed {
-                    Ok(Some((journal, prefix))) => {
-                        temporary.fate.keep();
-                        return Ok(Some((temporary, journal.in_dir(vfs, dir), prefix)));
-                    }
-                    Ok(None) => {}
-                    Err(e) => {
-                        tracing::warn!(dir = %dir.display(), "cannot read a journal: {e}");
-                        break;
-                    }
+            match Journal::resume(identity.header, FileHandle::clone(&journal), stored) {
+                Ok(Some((journal, prefix))) => {
+                    temporary.fate.keep();
+                    return Ok(Some((temporary, journal.in_dir(vfs, dir), prefix)));
                 }
+                Ok(None) => {}
+                Err(e) => tracing::warn!(dir = %dir.display(), "cannot read a journal: {e}"),
             }
         }
 

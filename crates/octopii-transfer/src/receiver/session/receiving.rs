@@ -51,7 +51,7 @@ impl BlockReceiver<'_> {
         mut sink: Box<OpenDestination>,
         compressed: bool,
         recv: &mut MessageReader,
-        ReplyQueues { needs, again, pieces }: ReplyQueues,
+        ReplyQueues { needs, again, signatures }: ReplyQueues,
     ) -> ReceivedContent {
         let Self {
             shared,
@@ -64,24 +64,14 @@ impl BlockReceiver<'_> {
         let from = sink.have.bytes;
         let required = session.required_digest;
         let older = sink.checker.older.clone();
-        let signer = older.clone().filter(|older| older.is_signed).map(|older| {
+        let signer = older.clone().map(|older| {
             PieceSignatureTask::start(
                 &shared.executor,
                 older,
                 size.unwrap_or(0),
                 Arc::clone(activity),
-                pieces.clone(),
+                signatures,
             )
-        });
-        let _listing = older.clone().filter(|older| !older.is_signed).map(|older| {
-            let list = older.list(
-                shared.executor.clone(),
-                from,
-                Arc::clone(verified),
-                Arc::clone(activity),
-                pieces,
-            );
-            AbortOnDropHandle::new(shared.executor.spawn(list))
         });
         let damage =
             if relay.is_some() { DamagePolicy::Stop(again) } else { DamagePolicy::Ask(again) };

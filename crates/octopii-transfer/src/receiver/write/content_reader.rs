@@ -5,7 +5,6 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use crate::protocol::blocks::difference::BlockDifference;
-use crate::protocol::blocks::references::decode_parts;
 use crate::protocol::blocks::zero_pages::ZeroPageMap;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
@@ -59,7 +58,7 @@ pub(crate) async fn read_arrivals(
         }
         let message = async {
             match header.tag {
-                Tag::Data | Tag::Sparse | Tag::Compressed | Tag::References | Tag::Difference
+                Tag::Data | Tag::Sparse | Tag::Compressed | Tag::Difference
                     if !done && (header.tag != Tag::Compressed || expected.compressed) =>
                 {
                     let block = read_block(recv, header, older_len, activity).await?;
@@ -160,15 +159,9 @@ pub(crate) async fn read_block(
             }
             (recv.parts(wire_len, activity).await?, len, wire_len, ReceivedEncoding::Compressed)
         }
-        Tag::References | Tag::Difference => {
-            let difference = match header.tag {
-                Tag::References => read_references(recv, rest, older_len, activity).await?,
-                _ => BlockDifference::decode(
-                    offset,
-                    recv.parts(rest, activity).await?.concat().into(),
-                    older_len,
-                )?,
-            };
+        Tag::Difference => {
+            let body = recv.parts(rest, activity).await?.concat();
+            let difference = BlockDifference::decode(offset, body.into(), older_len)?;
             (Vec::new(), difference.len(), rest, ReceivedEncoding::Difference(difference))
         }
         _ => (recv.parts(rest, activity).await?, rest, rest, ReceivedEncoding::Plain),
@@ -209,33 +202,6 @@ async fn read_page_map(
         ));
     }
     Ok(pages)
-}
-
-/// Reads a block with references of version 0.1.0, without reading the older version. Not
-/// cancel-safe.
-async fn read_references(
-    recv: &mut MessageReader,
-    rest: usize,
-    older_len: u64,
-    activity: &TransferActivity,
-) -> Result<BlockDifference, TransferError> {
-    let len = read_length(recv).await?;
-    let mut count = [0; protocol::COUNT];
-    recv.read_exact(&mut count).await?;
-    let count = usize::from(u16::from_le_bytes(count));
-    let sent = rest.checked_sub(protocol::LENGTH + protocol::COUNT + count * protocol::PART);
-    let sent = match sent {
-        Some(sent) if count <= protocol::MAX_PARTS => sent,
-        _ => {
-            return Err(TransferError::Protocol(
-                "a message of a delta transfer announces too many parts for one block",
-            ));
-        }
-    };
-    let mut parts = vec![0; count * protocol::PART];
-    recv.read_exact(&mut parts).await?;
-    let parts = decode_parts(&parts, len, sent, older_len)?;
-    Ok(BlockDifference { parts, literals: recv.parts(sent, activity).await?.concat().into() })
 }
 
 async fn read_length(recv: &mut MessageReader) -> Result<u32, TransferError> {

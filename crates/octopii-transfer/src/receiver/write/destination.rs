@@ -72,7 +72,7 @@ impl OpenDestination {
                 let mut temporary = match resume {
                     None => PartialFile::create(&with.vfs, dir)?.behind(cover)?,
                     Some(about) => {
-                        let identity = with.partial_identity(about, dir, name);
+                        let identity = with.partial_identity(about, name);
                         let Some((temporary, its_journal, content)) =
                             PartialFile::open_resumable(&with.vfs, dir, &identity, cover)?
                         else {

@@ -12,7 +12,6 @@ use octopii_vfs::{FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, V
 use parking_lot::Mutex;
 
 use crate::protocol::OfferExtension;
-use crate::protocol::blocks::references::COVERED;
 use crate::protocol::sample::sample;
 use crate::receiver::partial::partial_file::sync_dir_and_name;
 use crate::receiver::policy::file_name::{LatestNumbers, numbered};
@@ -176,8 +175,8 @@ impl ExistingFile {
         };
         // A sample misses most small changes. Differences find them without a pass over both files.
         let modified = Timestamp::from_nanos(version.modified_ns);
-        let is_older_version = (offered.differences || offered.references && size <= COVERED)
-            && metadata.attributes.is_some_and(|(_, time)| time != modified);
+        let is_older_version =
+            offered.differences && metadata.attributes.is_some_and(|(_, time)| time != modified);
         if is_older_version || failed_syncs.contains(&version) {
             return None;
         }

@@ -7,29 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use octopii_transport::Executor;
 use octopii_vfs::{FileHandle, FileKind, OpenMode, Vfs};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
 
 use crate::protocol::blocks::buffer_pool::BufferPool;
 use crate::protocol::blocks::difference::{BlockDifference, page_hashes};
-use crate::protocol::blocks::references::{self, MAX_PIECES};
-use crate::protocol::blocks::signatures::{PieceCutter, PieceSize};
+use crate::protocol::blocks::signatures::PieceCutter;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::{self, MAX_BLOCK, PIECES_AT_ONCE, RepairSpan, WORTHWHILE};
+use crate::protocol::{self, MAX_BLOCK, RepairSpan, WORTHWHILE};
 use crate::{Digest, TransferError};
-
-/// Bytes that are cut into pieces per call on a blocking thread.
-const STEP: u64 = 4 << 20;
-
-/// The list begins this number of bytes before the content to send. Inserted content up to this
-/// length does not prevent references in a resumed transfer.
-const BEFORE: u64 = 64 << 20;
-
-/// Without a reference in the first bytes of this number, the sender needs no list. It gives up
-/// earlier.
-const PATIENCE: u64 = 32 << 20;
 
 /// An older version of an incoming file. The file can change at any time: a block that refers to
 /// changed content is damaged.
@@ -37,8 +23,6 @@ const PATIENCE: u64 = 32 << 20;
 pub(crate) struct OlderVersion {
     file: FileHandle,
     pub(crate) len: u64,
-    /// Whether the sender requests signatures and sends patches. Version 0.1.0 gets a list instead.
-    pub(crate) is_signed: bool,
     /// Bytes of composed blocks that the sender has omitted.
     omitted: Arc<AtomicU64>,
     damaged: Arc<Mutex<Option<DamagedBlock>>>,
@@ -67,7 +51,6 @@ impl OlderVersion {
         Some(Self {
             file,
             len,
-            is_signed: false,
             omitted: Arc::default(),
             damaged: Arc::default(),
             buffers: Arc::default(),
@@ -102,11 +85,9 @@ impl OlderVersion {
 
     /// Keeps a damaged block for its repair. Blocks the thread.
     pub(crate) fn keep_damaged(&self, offset: u64, parts: &[Bytes]) {
-        if self.is_signed {
-            let content = parts.concat();
-            *self.damaged.lock() =
-                Some(DamagedBlock { offset, pages: Some(page_hashes(&content)), content });
-        }
+        let content = parts.concat();
+        let pages = Some(page_hashes(&content));
+        *self.damaged.lock() = Some(DamagedBlock { offset, content, pages });
     }
 
     /// Encodes the request for the wrong pages of a kept block. Returns `None` for a second
@@ -154,53 +135,5 @@ impl OlderVersion {
             activity.work();
         }
         Ok(())
-    }
-
-    /// Sends the list of pieces to a sender of version 0.1.0, for a transfer that begins at `from`.
-    /// Ends early if the sender does not use it.
-    pub(crate) async fn list(
-        self,
-        executor: Executor,
-        from: u64,
-        verified: Arc<watch::Sender<u64>>,
-        activity: Arc<TransferActivity>,
-        messages: mpsc::Sender<Vec<u8>>,
-    ) {
-        let mut at = from.saturating_sub(BEFORE).min(self.len);
-        let mut cutter = PieceCutter::new(PieceSize::COARSE, at);
-        let mut start = at;
-        let mut listed = 0;
-        let is_needed = || {
-            let received = verified.borrow().saturating_sub(from);
-            received < PATIENCE || self.omitted() > 0
-        };
-        while at < self.len && listed < MAX_PIECES && is_needed() {
-            let older = self.clone();
-            let activity = Arc::clone(&activity);
-            let range = at..self.len.min(at + STEP);
-            at = range.end;
-            let cutting = move || {
-                let mut pieces = Vec::new();
-                let mut found = |_, piece: &[u8]| pieces.push(references::entry(piece));
-                older.cut(&mut cutter, range, &activity, &mut found)?;
-                if at == older.len {
-                    cutter.finish(found);
-                }
-                Ok::<_, io::Error>((cutter, pieces))
-            };
-            // The older version can be unreadable or shorter by now. The list then ends here.
-            let Ok((returned, mut pieces)) = executor.blocking(cutting).await else { break };
-            cutter = returned;
-            pieces.truncate(MAX_PIECES - listed);
-            listed += pieces.len();
-            for pieces in pieces.chunks(PIECES_AT_ONCE) {
-                // An error means that the transfer has ended.
-                if messages.send(references::pieces(start, pieces)).await.is_err() {
-                    return;
-                }
-                start += pieces.iter().map(|&[.., len]| u64::from(len)).sum::<u64>();
-            }
-        }
-        let _ = messages.send(references::pieces(start, &[])).await;
     }
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -117,13 +116,8 @@ impl StorageResources {
         self.min_free_space = policy.min_free_space().unwrap_or(self.min_free_space);
     }
 
-    /// Returns the partial file for the content that goes to `name` in `dir`. Blocks.
-    pub(crate) fn partial_identity(
-        &self,
-        offered: JournalHeader,
-        dir: &Path,
-        name: &str,
-    ) -> PartialIdentity {
+    /// Returns the partial file for the content that goes to `name`.
+    pub(crate) fn partial_identity(&self, offered: JournalHeader, name: &str) -> PartialIdentity {
         let key = self.layout.resume_key(offered.key);
         let mut identity = PartialIdentity::of_key(JournalHeader { key, ..offered });
         if let Some(name) = &self.partial_name {
@@ -131,7 +125,7 @@ impl StorageResources {
         }
         if self.has_one_user {
             let key = self.layout.resume_key(ANY_SENDER);
-            identity = identity.for_any_sender(&*self.vfs, dir, name, key);
+            identity = identity.for_any_sender(name, key);
         }
         identity
     }

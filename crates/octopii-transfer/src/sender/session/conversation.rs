@@ -14,7 +14,9 @@ use crate::plan::progress::Phase;
 use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::{self, Acceptance, Acknowledgement, MAX_REPAIRS, OfferBody, Tag};
+use crate::protocol::{
+    self, Acceptance, Acknowledgement, MAX_REPAIRS, OfferBody, OfferExtension, Tag,
+};
 use crate::sender::HeadStart;
 use crate::sender::content::{FeedItem, MessageFeed, OutgoingContent};
 use crate::sender::encoding::{Block, BlockCompressor};
@@ -42,14 +44,11 @@ type RepairMessage = (Vec<u8>, Bytes);
 impl SendSession {
     /// Transfers the content over a stream, whichever side has opened it. Returns `None` if the
     /// receiver has other content.
-    ///
-    /// The offer follows `opening` in the same write.
     pub(super) async fn converse(
         &self,
         connection: &Connection,
         mut send: SendStream,
         recv: RecvStream,
-        mut opening: Vec<u8>,
         content: &mut dyn OutgoingContent,
     ) -> Result<Option<(Acknowledgement, SendStream)>, TransferError> {
         let mut recv = MessageReader::new(recv);
@@ -57,8 +56,8 @@ impl SendSession {
             let mut offer = self.offer();
             content.reached(connection);
             content.describe(connection.peer().node_id, &mut offer);
-            let has_differences = self.adapt_to_peer(&mut offer);
-            opening.extend(protocol::offer(&offer));
+            self.adapt_to_peer(&mut offer.extension);
+            let opening = [vec![protocol::OFFER_VERSION], protocol::offer(&offer)].concat();
             let sent = send.write_all(&opening).await;
             let (accepted, is_corrected) =
                 match read_acceptance(&mut recv, self.addr, &self.activity).await {
@@ -71,7 +70,7 @@ impl SendSession {
             self.activity.advance();
             let _in_flight = connection.queue_for(self.shared.class, StreamKind::Transfer).start();
             let have = accepted.have.bytes;
-            self.check_acceptance(&offer, &accepted, has_differences)?;
+            self.check_acceptance(&offer, &accepted)?;
             self.attempt.lock().head_start = HeadStart { have, older_len: accepted.older_len };
             // Hashing this content can take longer than the idle timeout.
             let hashing = self.activity.pause_reading();
@@ -101,7 +100,7 @@ impl SendSession {
                 send.expect_bytes(size - have);
             }
             let (repairs, requested) = mpsc::channel(REPAIRS);
-            let verdict = self.read_replies(&mut recv, content, repairs);
+            let verdict = self.read_replies(&mut recv, &offer, content, repairs);
             tokio::pin!(verdict);
             let verdict = tokio::select! {
                 biased;
@@ -131,40 +130,31 @@ impl SendSession {
         Ok(acknowledged.map(|ack| (ack, send)))
     }
 
-    /// Removes from an offer what the peer has refused before. Returns whether differences are
-    /// still on offer.
-    fn adapt_to_peer(&self, offer: &mut OfferBody) -> bool {
-        if let Some(extension) = &mut offer.extension {
-            extension.source_mode = self.plan.source_modes;
+    /// Removes from an offer what the receiver has refused or answered wrongly before.
+    fn adapt_to_peer(&self, extension: &mut OfferExtension) {
+        extension.source_mode = self.plan.source_modes;
+        if self.omits_replacement_flags.load(Ordering::Relaxed) {
+            extension.source_mode = false;
+            extension.no_replace = false;
         }
-        let offered = self.capabilities.lock().restrict(offer);
-        *self.offered.lock() = offered;
-        if let Some(extension) = &mut offer.extension
-            && self.other_content.load(Ordering::Relaxed) > 0
-        {
+        self.attempt.lock().has_replacement_flag = extension.source_mode || extension.no_replace;
+
+        if self.other_content.load(Ordering::Relaxed) > 0 {
             extension.sample = None;
         }
-        offered.has_differences
     }
 
     fn check_acceptance(
         &self,
         offer: &OfferBody,
         accepted: &Acceptance,
-        has_differences: bool,
     ) -> Result<(), TransferError> {
         let have = accepted.have.bytes;
         let is_expected = match accepted.exists {
-            true => {
-                Some(have) == self.size
-                    && offer.extension.is_some_and(|extension| extension.sample.is_some())
-            }
+            true => Some(have) == self.size && offer.extension.sample.is_some(),
             false => have <= self.size.unwrap_or(0) && (have == 0 || offer.resume.is_some()),
         };
-        if !is_expected
-            || accepted.lists_older
-            || (accepted.older_len.is_some() && !has_differences)
-        {
+        if !is_expected || (accepted.older_len.is_some() && !offer.extension.differences) {
             return Err(TransferError::Protocol(
                 "the receiver claims to already have content that the sender did not offer",
             ));
@@ -186,7 +176,7 @@ impl SendSession {
             ack: self.plan.ack,
             compressed: self.plan.compress.is_some(),
             stored: None,
-            extension: None,
+            extension: OfferExtension::default(),
             inode: None,
         }
     }
@@ -195,6 +185,7 @@ impl SendSession {
     async fn read_replies(
         &self,
         recv: &mut MessageReader,
+        offer: &OfferBody,
         content: &mut dyn OutgoingContent,
         repairs: mpsc::Sender<RepairMessage>,
     ) -> Result<Acknowledgement, TransferError> {
@@ -242,7 +233,7 @@ impl SendSession {
                         .send(repair(span.offset, content.reread(span).await?, &pages))
                         .await;
                 }
-                Tag::Warning if self.offered.lock().has_inode && warnings < MAX_WARNINGS => {
+                Tag::Warning if offer.inode.is_some() && warnings < MAX_WARNINGS => {
                     warnings += 1;
                     tracing::warn!(peer = %self.addr, "{}", protocol::decode_warning(&body)?);
                 }

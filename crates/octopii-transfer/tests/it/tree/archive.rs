@@ -292,24 +292,6 @@ async fn attributes_in_progress_are_limited() {
     hand.expect_fail(7).await;
 }
 
-/// Version 0.1.0 refuses flags that it does not know. It must not get an archive without its
-/// metadata.
-#[simulated]
-async fn older_receiver_refuses_an_archive() {
-    let (a, old) = (Node::new(1), Node::new(2));
-    let old = Node { endpoint: crate::nodes::endpoint(2), ..old };
-    let mut acceptor = old.endpoint.acceptor(octopii_transport::StreamKind::Tree).unwrap();
-    let refusing = async {
-        let mut hand = RawTree::accept(&mut acceptor).await;
-        hand.read().await;
-        hand.write(&message(3, &[7, 0, 0, 0])).await;
-        hand
-    };
-    let (sent, _hand) = tokio::join!(a.send_archive(&old, |plan| plan), refusing);
-    let error = sent.unwrap_err().to_string();
-    assert!(error.contains("cannot preserve owners and other attributes"), "{error}");
-}
-
 /// No file can get the highest user id, so a new copy would be no better than the old one.
 #[simulated]
 async fn hard_links_stay_if_their_owner_cannot_be_set() {

@@ -238,8 +238,7 @@ async fn invalid_frame_ends_the_transfer() {
     hand.compressed(noisy.len(), &frame(&noisy)).await;
     hand.expect_fail(7).await;
     // A reserved flag.
-    let mut opening = super::raw_tree::opening(9, b"flags");
-    opening[6] = 16;
+    let opening = super::raw_tree::opening_with(16, 9, b"flags");
     let mut hand = RawTree::silent(&a.endpoint, &b).await;
     hand.write(&opening).await;
     hand.expect_fail(7).await;

@@ -12,7 +12,7 @@ use octopii_transfer::internal::rules::{
 use octopii_transfer::{ReceivedTree, Refusal, TreeDestination, TreeOffer, TreePolicy, TreeTerms};
 use octopii_vfs::DirHandle;
 
-use super::raw_tree::{READY, RawTree, link, opening, time};
+use super::raw_tree::{READY, RawTree, link, opening_with, time};
 use crate::nodes::Node;
 
 /// Stores the directories and links in a directory.
@@ -83,10 +83,9 @@ fn nodes() -> (Node, Node) {
 }
 
 async fn offer(from: &Node, to: &Node, id: u128) -> RawTree {
-    let (mut hand, mut opening) = (RawTree::silent(&from.endpoint, to).await, opening(id, b"tree"));
+    let mut hand = RawTree::silent(&from.endpoint, to).await;
     // Extended pages.
-    opening[6] = 32;
-    hand.write(&opening).await;
+    hand.write(&opening_with(32, id, b"tree")).await;
     hand
 }
 

@@ -264,6 +264,8 @@ async fn alive_messages_without_work_time_out() {
         let mut hand = RawTree::accept(&mut acceptor).await;
         hand.read().await;
         hand.write(&message(READY, b"\0\x04tree")).await;
+        // Answers the greeting, and reads the page.
+        hand.read().await;
         hand.idle().await;
     };
     let sending = a.transfer.send_tree(c.local_addr(), a.tree(), options);
@@ -430,22 +432,6 @@ async fn cancelled_directory_keeps_complete_files_only() {
 /// Another process of the sender can resume the large file of an interrupted transfer.
 #[simulated]
 async fn large_file_of_a_directory_resumes() {
-    resume_large_file(|_| {}).await;
-}
-
-/// Version 0.1.0 has the partial files beside the directory.
-#[simulated]
-async fn large_file_of_the_earlier_version_resumes() {
-    resume_large_file(|b| {
-        let beside = super::owners::beside(b);
-        fs::create_dir_all(beside.parent().unwrap()).unwrap();
-        fs::rename(b.staging(), &beside).unwrap();
-        fs::write(beside.join("lock"), "").unwrap();
-    })
-    .await;
-}
-
-async fn resume_large_file(meanwhile: impl FnOnce(&Node)) {
     let state = tempfile::tempdir().unwrap();
     let b = Node::new(2);
     let options = || TransferOptions { state_dir: Some(state.path().join("state")), ..quick() };
@@ -471,7 +457,6 @@ async fn resume_large_file(meanwhile: impl FnOnce(&Node)) {
         "nothing half under its name"
     );
 
-    meanwhile(&b);
     let again = Node::with(1, octopii_vfs::RealVfs::shared(), options());
     let report = again.transfer.send_tree(b.addr(), a.tree(), tree_plan("tree")).await.unwrap();
     assert!(report.is_complete() && report.stored == 1, "{report:?}");

@@ -417,14 +417,16 @@ async fn contradictory_answers_are_rejected() {
 }
 
 #[simulated]
-async fn file_grows_only_once() {
+async fn file_gets_only_one_new_version() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
-    for sizes in [&[3][..], &[u64::MAX], &[4, 5]] {
+    for sizes in [&[u64::MAX][..], &[2 << 20, 3 << 20]] {
         let mut hand = RawTree::open(&a, &b).await;
         hand.page(&[file(b"f", 3)]).await;
         for size in sizes {
-            hand.write(&message(17, &[[0; 8], size.to_le_bytes()].concat())).await;
+            let mode = 0o644_u16.to_le_bytes();
+            let saved = [&[0; 8][..], &size.to_le_bytes(), &mode, &raw_tree::time(), &[0]].concat();
+            hand.write(&message(18, &saved)).await;
         }
         hand.expect_fail(7).await;
     }

@@ -4,12 +4,9 @@ use std::net::SocketAddr;
 
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{FailureCode, FailureReason, TransferError, TreeReport};
-use octopii_transport::StreamKind;
 
-use super::raw_tree::{REFUSE, RawTree};
 use super::{failures, put};
-use crate::nodes::{Node, endpoint, names, quick};
-use crate::raw::message;
+use crate::nodes::{Node, names, quick};
 use crate::recording::{Op, RecordingVfs};
 use crate::sending::{Adjust, Sending, tree_plan};
 
@@ -67,26 +64,4 @@ async fn limit_holds_if_entries_appear_after_the_count() {
     let report = report.unwrap();
     assert_eq!((report.removed, names(&b.inbox().join("tree/e"))), (4, vec!["3".to_owned()]));
     assert_eq!(failures(&report), ["e", "e/3"].map(|path| (path.to_owned(), FailureReason::Limit)));
-}
-
-/// Version 0.1.0 knows the flags 0 to 3, and refuses an open message with another one.
-#[simulated]
-async fn older_receiver_refuses_the_limit() {
-    let (a, old) = (Node::new(1), endpoint(2));
-    put(&a.tree(), "f", b"");
-    let mut acceptor = old.acceptor(StreamKind::Tree).unwrap();
-    let refusing = async {
-        // The first offer also has the origin.
-        let mut first = RawTree::accept(&mut acceptor).await;
-        first.read().await;
-        first.write(&message(REFUSE, &[7, 0, 0, 0])).await;
-        let mut hand = RawTree::accept(&mut acceptor).await;
-        let (_, open) = hand.read().await;
-        assert_eq!((open[0], &open[open.len() - 8..]), (0b1_0010, &9u64.to_le_bytes()[..]));
-        hand.write(&message(REFUSE, &[7, 0, 0, 0])).await;
-        hand
-    };
-    let (sent, _hand) = tokio::join!(send(&a, old.local_addr(), 9, false), refusing);
-    let error = sent.unwrap_err().to_string();
-    assert!(error.contains("cannot limit removals"), "{error}");
 }

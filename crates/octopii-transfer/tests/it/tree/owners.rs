@@ -17,8 +17,8 @@ use super::{counts, put, read_tree};
 use crate::nodes::{Node, names, operators_endpoint, quick};
 use crate::sending::{Adjust, Sending, tree_plan};
 
-/// Returns the place in which version 0.1.0 keeps the files for the directory "tree".
-pub(super) fn beside(b: &Node) -> PathBuf {
+/// Returns the place beside the directory "tree", in which version 0.1.0 has stored its files.
+fn beside(b: &Node) -> PathBuf {
     b.inbox().join(".octopii-trees").join(&Digest::of(b"tree").to_string()[..32])
 }
 
@@ -193,6 +193,7 @@ async fn record_of_6830065_matches_and_moves_into_the_state() {
     record[10..18].copy_from_slice(&created.as_secs().to_le_bytes());
     record[18..22].copy_from_slice(&created.subsec_nanos().to_le_bytes());
     put(&beside(&b), "lock", b"");
+    put(&beside(&b), ".octopii-00000000000000000000000000000007.part", b"partial");
     b.open_trees(|inbox| inbox.delete(true));
     let source = Some("this machine's /srv/tree".to_owned());
     let options = tree_plan("tree").with(|it| it.set_delete(true).set_source_id(source));

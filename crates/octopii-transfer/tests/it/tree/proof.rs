@@ -3,20 +3,19 @@
 //! The sender compares the age of a file with the duration of its walk. Tests that change the
 //! source during the walk therefore need the real clock.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use octopii_testkit::simulated;
 use octopii_transfer::{
-    Digest, EntryOutcome, Existing, FailureReason, ReceivedTree, Refusal, TransferError,
-    TransferPlan, TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeReport,
+    EntryOutcome, Existing, FailureReason, ReceivedTree, Refusal, TransferError, TransferPlan,
+    TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeReport,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::{DirHandle, RealVfs, Vfs, VfsLayer};
 
-use super::raw_tree::{DONE, READY, RawTree, end, opening};
+use super::raw_tree::{READY, RawTree};
 use super::{failures, put};
 use crate::nodes::{Node, endpoint, names, quick};
 use crate::raw::message;
@@ -399,27 +398,4 @@ async fn lock_above_the_source_is_no_overlap() {
         RealVfs.open_dir(a.tree().parent().unwrap()).unwrap().lock_dir(Path::new("tree")).unwrap();
     a.transfer.send_tree(b.addr(), a.tree().join("tree"), mirror()).await.unwrap();
     assert!(b.inbox().join("tree/index").exists());
-}
-
-/// Such a sender has no greeting, but its origin names the directory.
-#[simulated]
-async fn source_of_an_earlier_sender_is_not_removed() {
-    let (a, b) = (Node::new(1), Node::new(2));
-    b.open_trees(|inbox| inbox.delete(true).existing(Existing::Replace));
-    ["tree/build/index", "tree/stale/index"].iter().for_each(|path| put(&b.inbox(), path, b""));
-    let source = fs::metadata(b.inbox().join("tree/build")).unwrap();
-    let created = source.created().unwrap().duration_since(std::time::UNIX_EPOCH).unwrap();
-    let text =
-        format!("octopii origin {} {} {}", source.ino(), created.as_secs(), created.subsec_nanos());
-    let origin = [&[1; 32], &Digest::of(text.as_bytes()).0[..16], &[1; 16]].concat();
-    // With the flags for removal and for an origin.
-    let body = [&[2 | 128], &opening(7, b"tree")[7..], &origin].concat();
-    let mut hand = RawTree::silent(&a.endpoint, &b).await;
-    hand.write(&[&[1], &message(1, &body)[..]].concat()).await;
-    assert_eq!(hand.read().await.0, READY);
-    hand.page(&[end()]).await;
-    hand.finish_manifest().await;
-    while hand.read().await.0 != DONE {}
-    assert_eq!(names(&b.inbox().join("tree")), ["build"]);
-    assert!(b.inbox().join("tree/build/index").exists());
 }

@@ -13,9 +13,10 @@ pub(crate) const VERDICTS: u8 = 5;
 pub(crate) const RESULTS: u8 = 7;
 pub(crate) const DONE: u8 = 9;
 pub(crate) const FAIL: u8 = 10;
-const ALIVE: u8 = 11;
-const EXCLUDE: u8 = 15;
-const WELCOME: u8 = 24;
+pub(crate) const ALIVE: u8 = 11;
+pub(crate) const EXCLUDE: u8 = 15;
+const WARNING: u8 = 20;
+pub(crate) const WELCOME: u8 = 24;
 
 /// A verdict or a result (0 to 3), and the code of its reason.
 pub(crate) type Told = (u8, u16);
@@ -25,7 +26,6 @@ pub(crate) struct RawTree {
     /// All encoded entries so far.
     manifest: Vec<u8>,
     entries: u64,
-    has_welcomed: bool,
 }
 
 impl RawTree {
@@ -48,9 +48,7 @@ impl RawTree {
         name: &str,
     ) -> (Self, u8) {
         let mut hand = Self::silent(&from.endpoint, to).await;
-        let mut opening = opening(id, name.as_bytes());
-        opening[6] = flags;
-        hand.write(&opening).await;
+        hand.write(&opening_with(flags, id, name.as_bytes())).await;
         let (tag, body) = hand.read().await;
         assert_eq!(
             (tag, &body[2..]),
@@ -72,24 +70,24 @@ impl RawTree {
     }
 
     fn over(raw: Raw) -> Self {
-        Self { raw, manifest: Vec::new(), entries: 0, has_welcomed: false }
+        Self { raw, manifest: Vec::new(), entries: 0 }
     }
 
     pub(crate) async fn write(&mut self, bytes: &[u8]) {
-        self.has_welcomed |= bytes.first() == Some(&WELCOME);
         self.raw.write(bytes).await;
     }
 
-    /// Returns the next message, except alive messages and the greeting, which it answers.
+    /// Returns the next message, except alive messages, the welcome, and the greeting, which it
+    /// answers.
     pub(crate) async fn read(&mut self) -> (u8, Vec<u8>) {
-        match self.raw.read_but(ALIVE).await {
-            (EXCLUDE, body) if body.starts_with(b"#octopii:source ") => {
-                if !self.has_welcomed {
-                    self.write(&message(WELCOME, &[0; 8])).await;
+        loop {
+            match self.raw.read_but(ALIVE).await {
+                (EXCLUDE, body) if body.starts_with(b"#octopii:source ") => {
+                    self.write(&message(WELCOME, &[0, 0, 0, 0, 0, 0, 0, 0, 1])).await;
                 }
-                self.raw.read_but(ALIVE).await
+                (WELCOME, _) => {}
+                other => return other,
             }
-            other => other,
         }
     }
 
@@ -183,7 +181,7 @@ impl RawTree {
     pub(crate) async fn expect_done(&mut self) -> [u64; 5] {
         loop {
             let (tag, body) = self.read().await;
-            if tag == RESULTS || tag == VERDICTS {
+            if [RESULTS, VERDICTS, WARNING].contains(&tag) {
                 continue;
             }
             assert_eq!(tag, DONE, "{}", String::from_utf8_lossy(&body));
@@ -224,16 +222,27 @@ fn told(rest: &mut &[u8], with_reason: u8) -> Told {
     (kind, code)
 }
 
-/// Encodes the version and an open message. The source is always the same.
+/// Encodes the version, an open message and a greeting without marks.
 pub(crate) fn opening(id: u128, name: &[u8]) -> Vec<u8> {
+    opening_with(0, id, name)
+}
+
+/// The same, with these flags beside that for the origin.
+pub(crate) fn opening_with(flags: u8, id: u128, name: &[u8]) -> Vec<u8> {
+    [open_message(flags | 128, id, name), message(EXCLUDE, b"#octopii:source 4 0")].concat()
+}
+
+/// Encodes the version and an open message. The source is always the same, and its origin unknown.
+pub(crate) fn open_message(flags: u8, id: u128, name: &[u8]) -> Vec<u8> {
     let body = [
-        &[0][..],
+        &[flags][..],
         &id.to_le_bytes(),
         &[9; 32],
         &[4, name.len() as u8],
         &0u32.to_le_bytes(),
         b"tree",
         name,
+        if flags & 128 != 0 { &[0; 64] } else { &[] },
     ]
     .concat();
     [&[1][..], &message(1, &body)].concat()

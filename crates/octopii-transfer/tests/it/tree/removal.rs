@@ -164,31 +164,18 @@ async fn failed_entry_protects_only_its_own_content() {
     assert!(["d/1", "gone/x/1"].iter().all(|path| b.inbox().join("tree").join(path).exists()));
 }
 
-/// The sender marks a directory that was replaced while it was read. Senders of version 0.1.0 omit
-/// an entry.
+/// The sender marks a directory that was replaced while it was read.
 #[simulated]
 async fn incomplete_listing_removes_nothing() {
-    for is_extended in [true, false] {
-        let (a, b) = (Node::new(1), Node::new(2));
-        b.open_trees(|inbox| inbox.delete(true).existing(Existing::Replace));
-        put(&b.inbox(), "tree/d/precious", b"");
-        let (mut hand, _) =
-            RawTree::open_with(&a, &b, if is_extended { 0b10_0010 } else { 0b10 }, 7, "tree").await;
-        match is_extended {
-            true => {
-                hand.extended_page(&[
-                    directory(b"d"),
-                    [end(), vec![2]].concat(),
-                    [end(), vec![0]].concat(),
-                ])
-                .await;
-            }
-            false => hand.tell(&[directory(b"d"), end(), vec![5, 1, b'e', 7, 0], end()]).await,
-        }
-        hand.finish_manifest().await;
-        hand.expect_done().await;
-        assert!(b.inbox().join("tree/d/precious").exists());
-    }
+    let (a, b) = (Node::new(1), Node::new(2));
+    b.open_trees(|inbox| inbox.delete(true).existing(Existing::Replace));
+    put(&b.inbox(), "tree/d/precious", b"");
+    let (mut hand, _) = RawTree::open_with(&a, &b, 0b10_0010, 7, "tree").await;
+    let incomplete_end = [end(), vec![2]].concat();
+    hand.extended_page(&[directory(b"d"), incomplete_end, [end(), vec![0]].concat()]).await;
+    hand.finish_manifest().await;
+    hand.expect_done().await;
+    assert!(b.inbox().join("tree/d/precious").exists());
 }
 
 #[simulated]

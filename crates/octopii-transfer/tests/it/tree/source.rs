@@ -10,15 +10,14 @@ use octopii_testkit::simulated;
 use octopii_transfer::{FailureReason, TransferError};
 use octopii_transport::StreamKind;
 
-use super::raw_tree::{READY, RawTree, results, verdicts};
+use super::raw_tree::{READY, RawTree, verdicts};
 use super::{counts, failures, put};
-use crate::nodes::{Node, content, endpoint, quick};
+use crate::nodes::{Node, endpoint, quick};
 use crate::raw::message;
 use crate::recording::RecordingVfs;
 use crate::sending::{Adjust, Sending, tree_plan};
 
 const PACK: u8 = 6;
-const END: u8 = 8;
 
 /// Another user replaces a file or directory of the source by a link, after the sender has listed
 /// it. The sender must not send the target, even if its size and time are equal.
@@ -75,47 +74,6 @@ async fn target_of_a_new_link_is_not_sent() {
             _ = receiving => {}
         }
     }
-}
-
-/// The file keeps its size, but has another time than in the manifest.
-#[simulated]
-async fn large_file_changed_after_walk_is_reported() {
-    let (a, b) = (Node::new(1), endpoint(2));
-    put(&a.tree(), "f", &content(3_000_000));
-    let mut acceptor = b.acceptor(StreamKind::Tree).unwrap();
-    let receiving = async {
-        let mut hand = RawTree::accept(&mut acceptor).await;
-        hand.read().await;
-        // After this refusal, the sender does not expect that the receiver takes a new version.
-        hand.write(&message(3, &[7, 0, 0, 0])).await;
-        let mut hand = RawTree::accept(&mut acceptor).await;
-        hand.read().await;
-        hand.write(&message(READY, b"\0\x04tree")).await;
-        hand.read().await;
-        let file = fs::File::options().write(true).open(a.tree().join("f")).unwrap();
-        file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
-        hand.write(&verdicts(0, &[2, 2])).await;
-        let (mut given_up, mut manifest) = (None, None);
-        while given_up.is_none() || manifest.is_none() {
-            match hand.read().await {
-                (PACK, body) => given_up = Some(body[10]),
-                (END, body) => manifest = Some(body[8..40].to_vec()),
-                (tag, _) => panic!("{tag}"),
-            }
-        }
-        assert_eq!(given_up, Some(1), "the pack contains no reason");
-        // Return the reason of the sender as the result of the file.
-        hand.write(&message(7, &[&[1, 0][..], &0u64.to_le_bytes(), &[1, 7, 0, 0]].concat())).await;
-        hand.write(&results(&[1])).await;
-        let counts: Vec<u8> = [0u64, 0, 0, 1, 1, 0].iter().flat_map(|n| n.to_le_bytes()).collect();
-        hand.write(&message(9, &[counts, manifest.unwrap()].concat())).await;
-        hand
-    };
-    let sending = a.transfer.send_tree(b.local_addr(), a.tree(), tree_plan("tree"));
-    let (sent, _hand) = tokio::join!(sending, receiving);
-    let report = sent.unwrap();
-    assert_eq!(failures(&report), [("f".to_owned(), FailureReason::Changed)]);
-    assert_eq!(counts(&report), (0, 0, 1, 1));
 }
 
 /// Some file systems support names and link targets that are too long for the format. The sender

@@ -74,11 +74,8 @@ async fn next_start_removes_the_files_of_a_crash() {
     let (_, b) = received().await;
     leave_files(&b);
     put(&b.inbox().join("a"), &staging_name(), b"not a directory");
-    let earlier = super::owners::beside(&b);
-    ["lock", "s1", PART].iter().for_each(|name| put(&earlier, name, b"0.1.0"));
     b.open_trees(|inbox| inbox);
-    eventually("the cleaning", async || names(&earlier) == ["lock"] && b.hidden(false).len() == 3)
-        .await;
+    eventually("the cleaning", async || b.hidden(false).is_empty()).await;
     assert_eq!(fs::read(b.inbox().join("tree/d/f")).unwrap(), b"x");
 }
 

@@ -246,7 +246,7 @@ impl DecisionApplier {
             dir.special = self.dirs[*depth].special & SET_GROUP_ID;
             return Ok(dir);
         };
-        if self.overlap.is_source(&*root.base, path, &found) {
+        if self.overlap.is_source(&found) {
             let why = "the copy of this directory would overwrite the source directory: choose \
                  another destination";
             return Err(EntryFailure::new(FailureReason::NameConflict, why));

@@ -216,7 +216,7 @@ impl EntryRemover {
             return true;
         }
 
-        let is_source = is_directory && self.overlap.is_source(&*self.base, path, found);
+        let is_source = is_directory && self.overlap.is_source(found);
         is_source || self.staging.is_in_use(path)
     }
 

@@ -23,9 +23,6 @@ const LOG: &str = "octopii_transfer::directory::receiver::place::leftovers";
 /// End of the name of a small file or link before its rename.
 pub(super) const TEMPORARY_SUFFIX: &str = ".new";
 
-/// Directory beside the received ones, with a subdirectory for each of their names.
-pub(crate) const BESIDE: &str = ".octopii-trees";
-
 impl PartialFileSweeper {
     /// Cleans up the interrupted directories in `dir`. Keeps the partial files that can be resumed.
     pub(crate) fn sweep_trees(&self, dir: &Path) {
@@ -53,20 +50,6 @@ impl PartialFileSweeper {
             if is_interrupted {
                 let swept = self.sweep_tree(base, &dir, &root, &own);
                 report(&dir.join(root), swept);
-            }
-        }
-
-        // Version 0.1.0 has its files beside the directories.
-        let opening_lock = self.opening_lock(&dir);
-        for name in base.list(Path::new(BESIDE)).unwrap_or_default() {
-            let hidden = Path::new(BESIDE).join(name);
-            let lock = hidden.join("lock");
-            let _held = opening_lock.lock();
-            if base.attributes(&lock).is_ok() {
-                let swept = vfs
-                    .lock(&dir.join(lock))
-                    .and_then(|_lock| self.sweep_staging(base, &dir, &hidden));
-                report(&dir.join(hidden), swept);
             }
         }
         Ok(())
@@ -219,8 +202,7 @@ pub(crate) fn remove_complete_files(base: &dyn VfsDir, dir: &Path) -> io::Result
     Ok(())
 }
 
-/// Returns whether a name in a staging directory is that of a small file, a large file or a chunk
-/// of packs.
+/// Returns whether a name in a staging directory is that of a large file or a chunk of packs.
 fn is_complete(name: &OsStr) -> bool {
-    name != "lock" && matches!(name.as_bytes().first(), Some(b's' | b'l' | b'p'))
+    matches!(name.as_bytes().first(), Some(b'l' | b'p'))
 }

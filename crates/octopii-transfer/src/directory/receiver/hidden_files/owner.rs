@@ -8,6 +8,7 @@ use octopii_transport::{NodeId, PeerIdentity, PeerRole};
 use octopii_vfs::{Timestamp, VfsDir, staging_name};
 
 use crate::directory::protocol::TreeOrigin;
+use crate::old_data::upgrade_owner_record;
 use crate::protocol::framing::{BodyReader, Malformed, put_time};
 use crate::protocol::name::is_own_name;
 use crate::{Digest, TransferId};
@@ -171,25 +172,22 @@ impl OwnerRecord {
 
     /// Decodes a record of any version.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
-        let mut r = BodyReader(bytes);
+        let bytes = upgrade_owner_record(bytes);
+        let mut r = BodyReader(&bytes);
         let version = r.u8()?;
         let flags = r.u8()?;
-        if !(1..=VERSION).contains(&version) || flags & !(FLAG_COMPLETE | FLAG_DOUBTFUL) != 0 {
+        if version != VERSION || flags & !(FLAG_COMPLETE | FLAG_DOUBTFUL) != 0 {
             return Err(Malformed("the record has an unknown version"));
         }
         let inode = r.u64()?;
         let created = r.time()?;
         let source = r.array()?;
         let node = r.u64()?;
-        let transfer =
-            if version >= 2 { Some(TransferId(u128::from_le_bytes(r.array()?))) } else { None };
-        let mut origin = TreeOrigin::default();
+        let transfer = Some(r.u128()?).filter(|id| *id != 0).map(TransferId);
+        let origin = TreeOrigin::read(&mut r)?;
         let mut samples = [0; SAMPLES];
-        if version >= 3 {
-            origin = TreeOrigin::read(&mut r)?;
-            for sample in &mut samples {
-                *sample = r.u64()?;
-            }
+        for sample in &mut samples {
+            *sample = r.u64()?;
         }
         r.end()?;
         let complete = flags & FLAG_COMPLETE != 0;

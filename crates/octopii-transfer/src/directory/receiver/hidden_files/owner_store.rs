@@ -1,8 +1,7 @@
 //! Storage for the record of a directory's owner.
 //!
 //! The record is in the receiver's state directory. Without a usable one, it is a note on the
-//! directory itself. Without notes too, it is beside the directory, where version 0.1.0 keeps all
-//! records.
+//! directory itself. Without notes too, it is beside the directory.
 //!
 //! The record of the source is not in the tree, because other tools would copy it. It identifies
 //! the directory by its creation time, because inodes change with a mount.
@@ -14,7 +13,7 @@ use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, Vfs, create_dir_all_durable, read_file, write_file_durable};
 
-use super::leftovers::{BESIDE, with_write_access};
+use super::leftovers::with_write_access;
 use super::owner::OwnerRecord;
 use crate::Digest;
 use crate::receiver::partial::unused_dir::remove_hidden_dir;
@@ -24,6 +23,8 @@ const LOG: &str = "octopii_transfer::directory::receiver::place::owner_store";
 /// Directory in the state directory. It has a subdirectory for each name, and in it one for each
 /// parent.
 const IN_STATE: &str = "directories";
+/// Directory beside the received ones, with a subdirectory for each of their names.
+const BESIDE: &str = ".octopii-trees";
 const FILE: &str = "owner";
 
 /// The places for the record of one directory. All methods block.

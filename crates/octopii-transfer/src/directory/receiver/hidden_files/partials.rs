@@ -88,15 +88,8 @@ impl TreePartialFiles {
     /// Prepares the partial file `name` in `own`, which is renamed to `complete` when all content
     /// has arrived.
     ///
-    /// If an earlier transfer has left the file in another staging directory, or under the name
-    /// `by_key` as version 0.1.3 does, moves it here.
-    pub(super) fn begin(
-        &self,
-        own: &StagingDir,
-        name: &PartialName,
-        by_key: &PartialName,
-        complete: PathBuf,
-    ) {
+    /// If an earlier transfer has left the file in another staging directory, moves it here.
+    pub(super) fn begin(&self, own: &StagingDir, name: &PartialName, complete: PathBuf) {
         if !self.is_unfinished(own, name) {
             self.reopen_complete(own, name, &complete);
         }
@@ -107,34 +100,26 @@ impl TreePartialFiles {
         }
 
         for dir in &self.dirs_beside(own) {
-            for earlier in [name, by_key] {
-                match self.take_over(dir, earlier, own, name) {
-                    Ok(()) => return,
-                    Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                    Err(e) => {
-                        tracing::debug!(
-                            target: LOG,
-                            dir = %dir.display(),
-                            "cannot resume from a partial file: {e}"
-                        );
-                    }
+            match self.take_over(dir, own, name) {
+                Ok(()) => return,
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                Err(e) => {
+                    tracing::debug!(
+                        target: LOG,
+                        dir = %dir.display(),
+                        "cannot resume from a partial file: {e}"
+                    );
                 }
             }
         }
     }
 
-    /// Moves the partial file `earlier` and its journal from `dir` to `own`. Fails if a running
+    /// Moves the partial file `name` and its journal from `dir` to `own`. Fails if a running
     /// transfer has it.
-    fn take_over(
-        &self,
-        dir: &Path,
-        earlier: &PartialName,
-        own: &StagingDir,
-        name: &PartialName,
-    ) -> io::Result<()> {
-        let _lock = earlier.lock_in(&*self.vfs, dir)?;
-        self.vfs.rename(&earlier.journal_in(dir), &name.journal_in(&own.absolute))?;
-        self.vfs.rename(&earlier.file_in(dir), &name.file_in(&own.absolute))
+    fn take_over(&self, dir: &Path, own: &StagingDir, name: &PartialName) -> io::Result<()> {
+        let _lock = name.lock_in(&*self.vfs, dir)?;
+        self.vfs.rename(&name.journal_in(dir), &name.journal_in(&own.absolute))?;
+        self.vfs.rename(&name.file_in(dir), &name.file_in(&own.absolute))
     }
 
     /// Turns the complete file that a killed process has left beside its journal into the partial

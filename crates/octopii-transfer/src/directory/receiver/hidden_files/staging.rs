@@ -24,7 +24,6 @@ use super::partials::{StagingDir, StagingRetention, TreePartialFiles};
 use crate::Digest;
 use crate::directory::path::MAX_DIRECTORY_PATH;
 use crate::directory::receiver::requested::RequestedFile;
-use crate::protocol::ResumeKey;
 use crate::protocol::name::TEMPORARY_PREFIX;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::retention::if_present;
@@ -63,8 +62,6 @@ pub(crate) struct StagingArea {
     pub(crate) was_interrupted: bool,
     /// Whether a record shows after a crash that this transfer was interrupted.
     has_record: bool,
-    /// Directory of version 0.1.0 with partial files. The large files continue there.
-    earlier: Option<PathBuf>,
     begun: Once,
     partials: TreePartialFiles,
     state: Mutex<StagingState>,
@@ -124,15 +121,9 @@ impl StagingArea {
             is_mirror,
             lock: Mutex::default(),
             random: rand::random(),
-            earlier: None,
             begun: Once::new(),
             state: Mutex::default(),
         }
-    }
-
-    /// Lets the large files continue in the directory that version 0.1.0 has left, if there is one.
-    pub(crate) fn continuing_in(self, earlier: Option<PathBuf>) -> Self {
-        Self { earlier, ..self }
     }
 
     /// Returns the name of the staging directories. In a shared root, the first call claims the
@@ -261,11 +252,7 @@ impl StagingArea {
     }
 
     fn staging_dir_of(&self, file: &Path) -> StagingDir {
-        let path = match self.dir_for(file) {
-            Some(dir) => dir.join(self.name()),
-            None => self.earlier.clone().unwrap_or_default(),
-        };
-        self.locate(path)
+        self.locate(self.dir_for(file).join(self.name()))
     }
 
     fn locate(&self, path: PathBuf) -> StagingDir {
@@ -275,16 +262,16 @@ impl StagingArea {
     /// Returns the name of the partial file for the large file at `path`. It does not depend on the
     /// root of the transfer.
     pub(crate) fn partial_name(&self, path: &Path) -> PartialName {
-        let dir = self.dir_for(path).unwrap_or(&self.root);
+        let dir = self.dir_for(path);
         PartialName::of_destination(path.strip_prefix(dir).unwrap_or(path))
     }
 
     /// Returns the name of the partial file for a large file, and moves one of an earlier transfer
     /// there.
-    pub(crate) fn begin_partial(&self, file: &RequestedFile, key: ResumeKey) -> PartialName {
+    pub(crate) fn begin_partial(&self, file: &RequestedFile) -> PartialName {
         let name = self.partial_name(&file.path);
         let own = self.staging_dir_of(&file.path);
-        self.partials.begin(&own, &name, &PartialName::of_key(key), self.large(file));
+        self.partials.begin(&own, &name, self.large(file));
         name
     }
 
@@ -320,23 +307,17 @@ impl StagingArea {
     /// Creates the staging directory for a large file. Returns its absolute path.
     pub(crate) fn prepare_large(&self, file: &RequestedFile) -> io::Result<PathBuf> {
         self.begin();
-        if let Some(dir) = self.dir_for(&file.path) {
-            self.create(dir)?;
-        }
+        self.create(self.dir_for(&file.path))?;
         Ok(self.staging_dir_of(&file.path).absolute)
     }
 
-    /// Returns the directory that gets the staging directory for a large file. `None` for that of
-    /// version 0.1.0.
-    fn dir_for<'a>(&self, file: &'a Path) -> Option<&'a Path> {
-        if self.earlier.is_some() && self.mount_of(file).is_none() {
-            return None;
-        }
+    /// Returns the directory that gets the staging directory for a large file.
+    fn dir_for<'a>(&'a self, file: &'a Path) -> &'a Path {
         // The receiver of chunks needs an absolute path.
         let room =
             MAX_DIRECTORY_PATH.saturating_sub(self.base_path.as_os_str().len() + STAGED_PATH);
         let fits = |dir: &&Path| dir.as_os_str().as_bytes().len() <= room || *dir == self.root;
-        file.ancestors().skip(1).find(fits)
+        file.ancestors().skip(1).find(fits).unwrap_or(&self.root)
     }
 
     /// Returns the path of the chunk of packs with this number.
@@ -381,11 +362,6 @@ impl StagingArea {
             }
         }
         Ok(())
-    }
-
-    /// Returns whether partial files of version 0.1.0 are in use.
-    pub(crate) fn continues_earlier(&self) -> bool {
-        self.earlier.is_some()
     }
 }
 

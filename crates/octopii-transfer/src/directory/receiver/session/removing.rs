@@ -100,11 +100,7 @@ impl TreeReceiver<'_> {
         incoming: &mut Receiver<TreeMessage>,
     ) -> Result<(), TransferError> {
         let extras = self.disk.lock().take_extras();
-        let has_failures = self.disk.lock().outcome_log.counts.failed > 0;
-        // Senders of version 0.1.0 promise their users that a failed entry prevents all removals.
-        let is_prevented = has_failures && !self.request.is_extended;
-
-        if !extras.is_empty() && !is_prevented {
+        if !extras.is_empty() {
             self.remove_extras(extras, incoming).await?;
         }
         match self.over_limit.take() {
@@ -117,7 +113,7 @@ impl TreeReceiver<'_> {
     /// that they stay.
     async fn remove_extras(
         &mut self,
-        mut extras: UnlistedPaths,
+        extras: UnlistedPaths,
         incoming: &mut Receiver<TreeMessage>,
     ) -> Result<(), TransferError> {
         let root = self.disk.lock().root.path.clone();
@@ -131,10 +127,8 @@ impl TreeReceiver<'_> {
             return self.tell(protocol::removed(&outcomes)).await;
         }
 
-        if self.can_ask {
-            extras = self.ask(extras, &root, incoming).await?;
-        }
-        self.remove(extras).await
+        let absent = self.ask(extras, &root, incoming).await?;
+        self.remove(absent).await
     }
 
     /// Has the sender look the paths up again, because a listing can miss a name. Returns those

@@ -19,7 +19,6 @@ use crate::directory::receiver::hidden_files::probe::FileSystemProbe;
 use crate::directory::receiver::hidden_files::staging::StagingArea;
 use crate::directory::receiver::publisher::Publisher;
 use crate::directory::receiver::read_only_dir::ReadOnlyDir;
-use crate::protocol::name::is_own_name;
 use crate::receiver::policy::file_name::number_at;
 use crate::receiver::state::ReceiverState;
 use crate::shared::SharedServiceState;
@@ -109,7 +108,7 @@ impl TargetDirOpener<'_> {
         let path = Path::new("");
         let record =
             OwnerRecordStore::new(&self.shared.vfs, None, &self.base, &self.real_path, path);
-        let root = self.root(path, is_new, record, None, Vec::new());
+        let root = self.root(path, is_new, record, None, None);
         let is_entered = match root.staging.enter(path) {
             Ok(_) => true,
             // A directory that cannot be listed can be writable all the same.
@@ -182,21 +181,15 @@ impl TargetDirOpener<'_> {
                     return Err(not_mirrored(&self.to.name, why));
                 }
                 if claim.dry_run {
-                    return Ok(WriteAccess::Granted(self.root(
-                        path,
-                        true,
-                        record,
-                        None,
-                        Vec::new(),
-                    )));
+                    return Ok(WriteAccess::Granted(self.root(path, true, record, None, None)));
                 }
                 self.create(path, &mut record)?;
             }
         }
 
-        let locks = match self.lock(path, &record) {
+        let lock = match self.lock(path) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Err(busy()),
-            locks => locks.map_err(|e| self.failure("locking", path, e))?,
+            lock => lock.map_err(|e| self.failure("locking", path, e))?,
         };
 
         // Another transfer can have come before the lock, so the owner is checked again.
@@ -210,7 +203,7 @@ impl TargetDirOpener<'_> {
             }
         };
 
-        let mut root = self.root(path, fresh, record, owner, locks);
+        let mut root = self.root(path, fresh, record, owner, lock);
         self.begin(&mut root, path)?;
         Ok(WriteAccess::Granted(root))
     }
@@ -258,9 +251,7 @@ impl TargetDirOpener<'_> {
         }
 
         root.write_owner(false).map_err(|e| self.failure("storing the owner of", path, e))?;
-        if !root.staging.continues_earlier() {
-            root.remove_beside();
-        }
+        root.remove_beside();
 
         // The parent has no news for a mount point. Without the right to read it, it cannot be
         // synced.
@@ -283,11 +274,9 @@ impl TargetDirOpener<'_> {
         fresh: bool,
         record: OwnerRecordStore,
         owner: Option<OwnerRecord>,
-        locks: Vec<Box<dyn LockGuard>>,
+        lock: Option<Box<dyn LockGuard>>,
     ) -> TargetDir {
         let Self { shared, base, claim, .. } = self;
-        let beside = record.beside();
-        let earlier = if has_partial_files(base, &beside) { Some(beside) } else { None };
         let is_incomplete = owner.map(|owner| !fresh && !owner.complete);
         let kind = self.kind.clone();
         let staging = StagingArea::new(
@@ -299,7 +288,7 @@ impl TargetDirOpener<'_> {
             kind,
             claim.delete,
         );
-        let staging = Arc::new(staging.continuing_in(earlier));
+        let staging = Arc::new(staging);
 
         let started =
             |owner| OwnerRecord { complete: false, transfer: Some(claim.transfer), ..owner };
@@ -318,27 +307,13 @@ impl TargetDirOpener<'_> {
             record,
             is_never_updated: claim.is_fresh,
             owner: if claim.dry_run { None } else { owner.map(started) },
-            locks: Arc::new(locks),
+            lock: lock.map(Arc::from),
             read_only: None,
         }
     }
 
-    /// Locks the directory. Also takes the lock of version 0.1.0, if that has received the
-    /// directory.
-    fn lock(&self, path: &Path, record: &OwnerRecordStore) -> io::Result<Vec<Box<dyn LockGuard>>> {
-        if self.claim.dry_run {
-            return Ok(Vec::new());
-        }
-        let mut locks = Vec::from_iter(self.base.lock_dir(path)?);
-        let earlier = record.beside().join("lock");
-        if self.base.attributes(&earlier).is_ok() {
-            match self.shared.vfs.lock(&self.real_path.join(earlier)) {
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Err(e),
-                // Without a right to the parent, the lock of the directory has to do.
-                lock => locks.extend(lock),
-            }
-        }
-        Ok(locks)
+    fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn LockGuard>>> {
+        if self.claim.dry_run { Ok(None) } else { self.base.lock_dir(path) }
     }
 
     /// Checks that the sender may update the existing directory. Returns its record, if Octopii has
@@ -447,8 +422,4 @@ fn not_mirrored(name: &Path, why: &str) -> TransferError {
 
 pub(crate) fn is_empty(base: &DirHandle, dir: &Path) -> bool {
     base.list(dir).is_ok_and(|mut names| names.next().is_none())
-}
-
-fn has_partial_files(base: &DirHandle, dir: &Path) -> bool {
-    base.list(dir).is_ok_and(|mut names| names.any(|name| is_own_name(name.as_bytes())))
 }

@@ -80,7 +80,6 @@ impl<'a> FileSender<'a> {
                 addr: sender.addr,
                 source: Arc::clone(&sender.source),
                 compress,
-                accepts_omitted_digests: false,
                 plan: Arc::clone(&sender.plan),
                 large: Arc::clone(&sender.large),
                 deliveries: tx,
@@ -183,8 +182,7 @@ impl<'a> FileSender<'a> {
             group.working.get_or_insert_with(|| self.sender.activity.working());
         }
         group.requested_below = below;
-        let accepts_omitted_digests = self.sender.capabilities().accepts_omitted_digests();
-        let event = GroupEvent::Requested { files, below, accepts_omitted_digests };
+        let event = GroupEvent::Requested { files, below };
         // An error means that the group has ended, and this transfer with it.
         let _ = group.link.events.send((group.link.peer, event)).await;
     }
@@ -243,33 +241,25 @@ impl<'a> FileSender<'a> {
     async fn announce(&mut self, listed: FileRequest) -> Result<(), TransferError> {
         let sender = self.sender;
         let entry = listed.entry;
-        let capabilities = sender.capabilities();
-        let accepts_versions = capabilities.accepts_new_versions();
         let _working = sender.activity.working();
-        if !capabilities.accepts_growth() || listed.is_announced {
+        if listed.is_announced {
             return self.give_up(entry, &changed()).await;
         }
         let current =
             listed.current(&sender.shared.executor, &sender.source.root, &sender.plan).await;
-        let ChangedFile { mut request, file, saved } = match current {
-            Ok(current) if accepts_versions || current.has_only_grown(&listed) => current,
-            Ok(_) => return self.give_up(entry, &changed()).await,
+        let ChangedFile { request, file, saved } = match current {
+            Ok(current) => current,
             Err(why) => return self.give_up(entry, &why).await,
         };
         let size = request.size;
-        let saved = accepts_versions.then_some(saved);
-        let is_sent = saved.is_some() && is_small(size);
-        if !accepts_versions {
-            // This receiver would give a mixed copy the listed time.
-            request.on_change = OnChange::Fail;
-        }
+        let is_sent = is_small(size);
         if is_sent && request.on_change != OnChange::Fail {
             sender.mixed.add(&request.path);
         }
         if is_sent {
             self.pace.take(size as usize).await;
             sender.state.lock().outcome_log.sent_bytes += size;
-        } else if !is_small(size) && self.opened.len() < MAX_OPENED {
+        } else if self.opened.len() < MAX_OPENED {
             self.opened.insert(entry, file);
         }
         sender.state.lock().announce(request, is_sent);

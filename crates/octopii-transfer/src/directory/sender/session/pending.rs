@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::capabilities::TreeCapabilities;
 use crate::directory::overlap::{UNKNOWN, lies_inside};
 use crate::directory::protocol::chunk::is_small;
 use crate::directory::protocol::{self, EntryVerdict, ManifestEntry, RECORDS};
@@ -82,7 +81,10 @@ pub(crate) struct TreeSenderState {
     /// Whether this is a dry run. The verdict is then the outcome of an entry.
     pub(super) dry_run: bool,
     plan: Option<Arc<TransferPlan>>,
-    pub(super) capabilities: TreeCapabilities,
+    /// Whether the receiver wants the order of rsync. It can then leave entries out.
+    pub(super) has_directories_last: bool,
+    /// The answer to the greeting, once it has arrived.
+    pub(super) welcome: Option<protocol::WelcomeMessage>,
     /// Cost of the extended attributes in `unsettled`.
     pub(super) cost: usize,
     pub(super) unsettled: BTreeMap<u64, PendingEntry>,
@@ -123,11 +125,10 @@ impl TreeSenderState {
             let cost = entry.cost() as u32;
             self.cost += cost as usize;
             let what = match entry {
-                ManifestEntry::File { size, mode, modified, digest, inode, .. } => {
+                ManifestEntry::File { size, mode, modified, digest, .. } => {
                     self.progress.found += 1;
                     self.progress.found_bytes += size;
                     let path = PathBuf::new();
-                    let owner = inode.and_then(|inode| inode.owner);
                     PendingKind::File(FileRequest {
                         entry: self.next,
                         path,
@@ -135,7 +136,6 @@ impl TreeSenderState {
                         mode,
                         modified,
                         digest,
-                        owner,
                         sample: None,
                         is_announced: false,
                         on_change: OnChange::Fail,
@@ -212,7 +212,8 @@ impl TreeSenderState {
                 (EntryVerdict::Wanted, PendingKind::Link | PendingKind::Directory) => {}
                 // A bind mount hides this overlap from the receiver.
                 (_, PendingKind::Beginning(mark))
-                    if *mark != UNKNOWN && Some(*mark) == self.capabilities.destination_mark() =>
+                    if *mark != UNKNOWN
+                        && self.welcome.is_some_and(|it| it.destination == *mark) =>
                 {
                     return Err(lies_inside(path));
                 }
@@ -220,7 +221,7 @@ impl TreeSenderState {
                     self.remove(entry);
                 }
                 (EntryVerdict::Noted, PendingKind::File(_) | PendingKind::Link)
-                    if self.capabilities.has_directories_last() =>
+                    if self.has_directories_last =>
                 {
                     self.progress.count(&std::mem::replace(what, PendingKind::Link));
                     self.remove(entry);
@@ -305,9 +306,7 @@ impl TreeSenderState {
             self.unsettled.values().filter(replaces).map(|entry| &*entry.path).collect();
         let mut removed = outcomes.iter().filter(|(_, outcome)| *outcome == EntryOutcome::Removed);
         // In a dry run, wanted entries are settled at once.
-        self.capabilities.has_extended_pages()
-            && (self.dry_run
-                || removed.all(|(path, _)| path.ancestors().any(|path| wanted.contains(path))))
+        self.dry_run || removed.all(|(path, _)| path.ancestors().any(|path| wanted.contains(path)))
     }
 
     fn remove(&mut self, entry: u64) -> Option<PendingEntry> {

@@ -8,7 +8,7 @@ use octopii_vfs::{EntryKind, Status};
 
 use super::{SourceWalk, WalkError, failed};
 use crate::directory::hash::hash_file_cached;
-use crate::directory::path::MAX_DIRECTORY_PATH;
+use crate::directory::path::{MAX_DEPTH, MAX_DIRECTORY_PATH};
 use crate::directory::protocol::ManifestEntry;
 use crate::protocol::inode::Inode;
 use crate::{EntryError, FailureReason};
@@ -44,8 +44,8 @@ impl SourceWalk {
                     inode,
                 })
             }
-            EntryKind::Directory if self.levels.len() > self.max_depth => {
-                let why = format!("more than {} directories deep", self.max_depth);
+            EntryKind::Directory if self.levels.len() > MAX_DEPTH => {
+                let why = format!("more than {MAX_DEPTH} directories deep");
                 Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Limit, why)))
             }
             EntryKind::Directory if path.as_os_str().len() > MAX_DIRECTORY_PATH => {
@@ -75,7 +75,7 @@ impl SourceWalk {
     /// Returns whether size and time cannot show that the receiver has the file.
     fn needs_digest(&self, path: &Path, file: &Status) -> bool {
         let moves = self.levels.last().map(|level| level.moves).unwrap_or_default();
-        self.checksum
+        self.plan.checksum
             || self.plan.changed.as_ref().is_some_and(|dirs| dirs.is_replaced(path))
             || self.hidden_changes.as_ref().is_some_and(|changes| changes.may_affect(file, moves))
     }

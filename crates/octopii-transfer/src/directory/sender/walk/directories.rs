@@ -62,8 +62,7 @@ impl SourceWalk {
             self.check_root(attributes.id)?;
         }
         // A removed directory is no failure, but a replaced one has content that was not sent.
-        // Without extended pages, only a failure prevents removals.
-        if is_incomplete && (!self.is_extended || self.root.attributes(&self.path).is_ok()) {
+        if is_incomplete && self.root.attributes(&self.path).is_ok() {
             let why = "was removed or replaced while it was read, so nothing in it is removed at the receiver";
             self.unlisted.push((self.path.clone(), EntryError::new(FailureReason::Changed, why)));
         }

@@ -63,14 +63,8 @@ impl SourceWalk {
             return refuse(name, FailureReason::Link, self.choices());
         }
 
-        // Receivers of version 0.1.0 refuse `a/../b`, `a//b` and `a/`.
-        let is_plain = is_inside && !target.split(|byte| *byte == b'/').any(<[u8]>::is_empty);
-        if !self.is_extended && !is_plain && !takes_any {
-            let why = "the receiver's older Octopii refuses its target: `-L` copies the content";
-            return refuse(name, FailureReason::Link, why);
-        }
         let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
-        Ok(ManifestEntry::Link { name, target, is_direct: is_direct && self.is_extended, inode })
+        Ok(ManifestEntry::Link { name, target, is_direct, inode })
     }
 
     /// Returns the failure of a link that leaves the directory. It is the same for all links, so

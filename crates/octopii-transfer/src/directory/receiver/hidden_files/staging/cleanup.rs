@@ -102,9 +102,6 @@ impl StagingArea {
         let base = &*self.base;
         let dirs = self.end();
         self.partials.keep_unfinished();
-        if let Some(earlier) = &self.earlier {
-            remove_complete_files(base, earlier)?;
-        }
 
         // Without a record, the staging directory of the root must outlast the removed files on the
         // disk.
