@@ -232,8 +232,8 @@ impl EntryError {
 
 impl fmt::Display for EntryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The reason is that of an I/O error, which would blame the disk.
-        if self.cause.is_refused_by_disk {
+        // These reasons are wider than their causes, and would blame the disk or the name.
+        if self.cause.is_refused_by_disk || self.reason == FailureReason::NameConflict {
             return f.write_str(&self.message);
         }
         write!(f, "{} ({})", self.message, self.reason)

@@ -323,8 +323,8 @@ mod tests {
         assert!(runtime.block_on(executor.run(async { Executor::is_in_task() })).unwrap());
 
         assert!(!runtime.block_on(executor.blocking(Executor::is_in_task)));
-        let of_application = async { tokio::task::spawn_blocking(Executor::is_in_task).await };
-        assert!(!runtime.block_on(runtime.spawn(of_application)).unwrap().unwrap());
+        let of_application = executor.handle().spawn_blocking(Executor::is_in_task);
+        assert!(!runtime.block_on(of_application).unwrap());
     }
 
     /// An earlier implementation panicked when the runtime was dropped in async code.

@@ -83,10 +83,8 @@ fn order_arguments(method: &MethodInfo, typed: Value) -> Result<Value, String> {
             return Err(format!("there are {} arguments instead of {count}", given.len()));
         }
         Value::Object(mut given) => {
-            // Before 0.1.3, an argument that is called like a keyword was listed with its `r#`.
-            let mut take =
-                |name: &String| given.remove(name).or_else(|| given.remove(&format!("r#{name}")));
-            let placed = (0..count).map(|at| take(&names[at]).map_or_else(|| absent(at), Ok));
+            let placed =
+                (0..count).map(|at| given.remove(&names[at]).map_or_else(|| absent(at), Ok));
             let placed = placed.collect::<Result<_, _>>()?;
             if let Some(other) = given.keys().next() {
                 return Err(format!("there is no argument {}", quoted_name(other)));

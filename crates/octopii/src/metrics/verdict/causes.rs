@@ -54,9 +54,11 @@ impl OutageCauses {
                     continue;
                 }
                 match fault {
-                    DialFault::Starting => _ = causes.starting.insert(to),
+                    DialFault::Starting => {
+                        causes.starting.insert(to);
+                    }
                     DialFault::Failed(error) => {
-                        _ = causes.dial_errors.insert(to, (id, error.clone()))
+                        causes.dial_errors.insert(to, (id, error.clone()));
                     }
                 }
             }

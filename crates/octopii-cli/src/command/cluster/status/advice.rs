@@ -104,7 +104,7 @@ mod tests {
         listed: &'static str,
         found: Option<&'static str>,
         listens: &'static str,
-        /// Whether the other members reach it. `None` if they run an earlier release.
+        /// Whether the other members reach it. `None` if the survey has failed.
         is_dialled: Option<bool>,
     }
 

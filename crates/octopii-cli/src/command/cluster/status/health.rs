@@ -22,7 +22,7 @@ pub(super) struct ClusterHealth {
     pub(super) cluster: ClusterStatus,
     pub(super) reports: Vec<Report>,
     pub(super) verdict: Verdict,
-    /// Why the members have not been surveyed, unless they run an earlier release.
+    /// Why the members have not been surveyed.
     pub(super) survey_error: Option<Status>,
     /// Why the test write has failed, for each node through which it has.
     pub(super) failed_writes: BTreeMap<NodeId, String>,
@@ -184,7 +184,7 @@ async fn check_one_cluster(client: &Client, nodes: &[RespondingNode<'_>]) -> Res
                 (Some(Ok(a)), Some(Ok(b))) => {
                     a.iter().all(|(id, incarnation)| b.get(id) != Some(incarnation))
                 }
-                // Nodes of version 0.1.0 do not report incarnations.
+                // A node can fail to answer this second question.
                 _ => leads_without(first, second) || leads_without(second, first),
             };
             if are_separate {
