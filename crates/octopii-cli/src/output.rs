@@ -322,6 +322,8 @@ impl Write for RawStdout {
 
 /// Asks a question on a terminal, and fails with `declined` unless the answer is yes. Scripts are
 /// not asked.
+///
+/// The question passes the queue of standard error, which the prompt of a library would overtake.
 pub(crate) fn confirm(question: &str, declined: &str) -> Result<(), Failure> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Ok(());
@@ -401,7 +403,7 @@ pub(crate) fn write_error() -> Option<Failure> {
 
 /// Formats a number of bytes with a binary unit.
 pub(crate) fn bytes(n: u64) -> String {
-    indicatif::BinaryBytes(n).to_string()
+    octopii::internal::format_size(n)
 }
 
 /// Returns a number with its noun, such as "1 file" or "2 files".

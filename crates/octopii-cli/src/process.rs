@@ -5,8 +5,6 @@ pub(crate) mod huge_pages;
 pub(crate) mod orphans;
 pub(crate) mod systemd;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
 /// Raises the limit of open files on macOS. Its default of 256 is too low for a store or for many
 /// connections.
 pub(crate) fn raise_open_file_limit() {
@@ -18,12 +16,8 @@ pub(crate) fn raise_open_file_limit() {
 /// Raises the limit of open files as far as the system allows. For a server that runs no programs
 /// of the user: they would inherit the limit, and `select` fails above 1,024.
 pub(crate) fn allow_all_open_files() {
-    /// The highest limit that every version of the system accepts.
-    const OPEN_MAX: u64 = if cfg!(target_os = "macos") { 10_240 } else { 1 << 20 };
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let raised = current.map(|current| current.max(maximum.unwrap_or(u64::MAX).min(OPEN_MAX)));
     // After an error, the call that exceeds the old limit reports it.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: raised, maximum });
+    let _ = rlimit::increase_nofile_limit(1 << 20);
 }
 
 /// Returns the number of worker threads for transfers. An endpoint is a single task, so more

@@ -417,7 +417,8 @@ impl Options {
     }
 }
 
-/// Parses a size such as `1.5m`, `2KB` or `1g-1`. A number without a letter counts in `unit` bytes.
+/// Parses a size in rsync's own syntax, such as `1.5m`, `2KB` or `1g-1`. A number without a letter
+/// counts in `unit` bytes.
 fn size(text: &str, unit: u32) -> Option<u64> {
     let text = text.to_ascii_lowercase();
     let (text, offset) = [("+1", 1), ("-1", -1), ("", 0)]

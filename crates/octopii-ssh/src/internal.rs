@@ -12,6 +12,7 @@ pub use crate::machine::login::{
     LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, Question,
     SshHostConfig,
 };
+pub use crate::machine::processes::{ProcessStat, ProcessTree};
 pub use crate::machine::real::this_machine;
 pub use crate::machine::ssh::TICKET_VARIABLE;
 pub use crate::machine::{Machine, Superseded};

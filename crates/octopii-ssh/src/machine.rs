@@ -3,6 +3,7 @@
 pub(crate) mod askpass;
 pub(crate) mod login;
 mod process_names;
+pub(crate) mod processes;
 pub(crate) mod questions;
 pub(crate) mod real;
 pub(crate) mod ssh;

@@ -125,6 +125,9 @@ impl fmt::Display for Address {
 pub(crate) const MAX_ADDRESS: usize = 255;
 
 /// Returns whether `text` is `IP:PORT`, `[IPv6]:PORT` or `HOST:PORT`, with a port other than 0.
+///
+/// Stored members pass this check. `DnsName` of rustls is stricter: it refuses a name of digits,
+/// which a container can have.
 pub(crate) fn is_address(text: &str) -> bool {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return address.port() != 0 && text.len() <= MAX_ADDRESS;

@@ -9,7 +9,7 @@ mod key;
 mod name_rules;
 mod names;
 pub(crate) mod peer_certificate;
-mod pem;
+pub(crate) mod pem;
 pub(crate) mod renewal;
 pub(crate) mod revocation;
 mod rights;

@@ -7,6 +7,7 @@ pub use crate::bulk::fuzzing;
 pub use crate::bulk::{BulkRoute, MemoryLink};
 pub use crate::error::RUNS_OLDER_VERSION;
 pub use crate::expiry::Expiry;
+pub use crate::identity::pem::normalize as normalize_pem;
 pub use crate::identity::renewal::{check_server_renewal, expiry_of, expiry_of_chain, renewal_of};
 pub use crate::identity::revocation::split_revocations;
 pub use crate::join::{join_over, join_with_ticket_over};

@@ -7,6 +7,7 @@ use encoding_rs_io::DecodeReaderBytesBuilder;
 use crate::VfsFile;
 
 /// First bytes of formats that users confuse with Octopii's files, and their descriptions.
+/// Libraries of file types know neither our formats nor most of the encrypted ones.
 const FORMATS: &[(&[u8], &str)] = &[
     (b"OCTOSNAP", "a backup or a snapshot"),
     (b"OCTOPWAL", "a segment of a write-ahead log"),

@@ -87,6 +87,7 @@ pub fn write_file_durable(vfs: &dyn Vfs, path: &Path, data: &[u8]) -> io::Result
 /// The temporary file has the process id in its name, since two processes may create the same file
 /// at once. A crash can leave the temporary file behind.
 pub fn create_file_durable(vfs: &dyn Vfs, path: &Path, data: &[u8]) -> io::Result<()> {
+    // `tempfile` would bypass `vfs`, which can be a simulated disk.
     let suffix = format!(".{}.tmp", std::process::id());
     write_and_rename(vfs, path, &suffix, data, |tmp| vfs.rename_no_replace(tmp, path))?;
     vfs.sync_dir(parent_or_dot(path)).inspect_err(|_| {

@@ -5,7 +5,7 @@ pub(crate) mod load;
 mod settings;
 #[cfg(test)]
 mod tests;
-mod value;
+pub(crate) mod value;
 pub(crate) mod variables;
 
 use std::collections::BTreeMap;

@@ -9,12 +9,12 @@ pub use octopii_transfer::internal::{
     BUNDLE, Bundle, CopyLinks, MissingDisks, Precedence, Reconnect, ViewError, WORTH_A_CHAIN,
     WORTH_A_CHUNK, is_own_name, is_unsafe_link, rules,
 };
-pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{
     ARRIVAL_PERIOD, BulkRoute, BulkTotals, DatagramPath, DescriptorPermit, Expiry, MemoryLink,
     ProbeSize, ProbeToken, SentTotals, UdpProbe, check_server_renewal, expiry_of, expiry_of_chain,
-    keeps_arriving, pipe, renewal_of, time_on_slow_link,
+    keeps_arriving, normalize_pem, pipe, renewal_of, time_on_slow_link,
 };
+pub use octopii_transport::{Backoff, RevocationStore};
 pub use octopii_vfs::internal::{
     ContentKind, check_creatable, classify_content, create_dir_durable, decode_saved, real_path,
     text_reader,
@@ -29,8 +29,10 @@ pub use crate::cluster::restore::{restored_mark, unrestored_versions};
 pub use crate::config::load::load_file_alone;
 #[cfg(feature = "fuzzing")]
 pub use crate::config::parse_values;
+pub use crate::config::value::{format_size, replace_tilde};
 pub use crate::config::variables::{Misspelling, find_misspelt_variable};
 pub use crate::data_dir::identity_files::read_external;
+pub use crate::data_dir::local_authority::xdg_dir;
 #[cfg(feature = "fuzzing")]
 pub use crate::fetch::fuzzing;
 pub use crate::metrics::verdict::Verdict;

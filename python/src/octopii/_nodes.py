@@ -328,6 +328,7 @@ def is_stream(response: httpx.Response) -> bool:
 def events(response: httpx.Response) -> Generator[tuple[str, Any], None, None]:
     """Yields the name and data of each complete event. A comment has an empty name."""
     # `iter_lines` would also split at characters that JSON does not escape, such as U+2028.
+    # `httpx-sse` hides comments, which show that the node is alive.
     name, data, line = "", None, bytearray()
     for chunk in response.iter_bytes():
         *ends, rest = chunk.split(b"\n")

@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 
+use chrono::DateTime;
 use octopii::transfer::{Exclude, SharedFile, SharedKind, decode_name, display_path};
 use octopii_ssh::internal::paths::WILDCARDS;
 use octopii_ssh::internal::{PeerName, StopSignal};
@@ -88,22 +89,12 @@ fn print_file(output: Output, file: &SharedFile) {
     );
 }
 
-/// Formats seconds since 1970 as UTC date and time.
+/// Formats seconds since 1970 as UTC date and time. A time beyond the calendar stays a number.
 fn utc(seconds: i64) -> String {
-    let days = seconds.div_euclid(86_400);
-    let second = seconds.rem_euclid(86_400);
-    // Counts the years from March, so that the leap day is the last day of a year. 400 years have
-    // 146,097 days.
-    let days = days + 719_468;
-    let era = days.div_euclid(146_097);
-    let day = days.rem_euclid(146_097);
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let year = era * 400 + year + month / 10;
-    let month = (month + 2) % 12 + 1;
-    format!("{year:04}-{month:02}-{day:02} {:02}:{:02}", second / 3600, second / 60 % 60)
+    match DateTime::from_timestamp_secs(seconds) {
+        Some(time) => time.format("%Y-%m-%d %H:%M").to_string(),
+        None => seconds.to_string(),
+    }
 }
 
 #[cfg(test)]
@@ -117,6 +108,7 @@ mod tests {
             (951_782_400, "2000-02-29 00:00"),
             (1_798_761_599, "2026-12-31 23:59"),
             (-1, "1969-12-31 23:59"),
+            (i64::MAX, "9223372036854775807"),
         ] {
             assert_eq!(utc(seconds), expected);
         }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use octopii::transfer::Source;
 use octopii_send::internal::StreamSource;
 use octopii_ssh::internal::command_with_inherited_signals;
-use octopii_ssh::internal::{StopSignal, TICKET_VARIABLE};
+use octopii_ssh::internal::{ProcessTree, StopSignal, TICKET_VARIABLE};
 use rustix::fs::{FileType, fstat};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncRead, ReadBuf};
@@ -208,17 +208,13 @@ impl Drop for ShellProcess {
         if !matches!(self.0.try_wait(), Ok(None)) {
             return;
         }
-        let mut todo = vec![Pid::from_child(&self.0)];
-        while let Some(pid) = todo.pop() {
-            // Without this list, the programs end at their next write to the closed pipe.
-            let children = std::fs::read_to_string(format!(
-                "/proc/{0}/task/{0}/children",
-                pid.as_raw_nonzero()
-            ));
-            let children = children.unwrap_or_default();
-            todo.extend(
-                children.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)),
-            );
+        let shell = vec![Pid::from_child(&self.0)];
+        let processes = match ProcessTree::read() {
+            Ok(tree) => tree.with_descendants(shell),
+            // The programs of the shell then end at their next write to the closed pipe.
+            Err(_) => shell,
+        };
+        for pid in processes {
             if let Err(e) = kill_process(pid, Signal::TERM) {
                 tracing::debug!("cannot kill a process of --exec: {e}");
             }

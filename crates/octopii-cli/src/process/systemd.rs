@@ -1,4 +1,6 @@
 //! Tells a service manager about the state of this process, as `sd_notify` does.
+//!
+//! The crate `sd-notify` has no timeout, and cannot reach an abstract socket.
 
 use std::ffi::OsStr;
 use std::io;

@@ -118,6 +118,28 @@ fn an_operator_uses_a_certificate_of_the_company() {
 }
 
 #[test]
+fn pem_files_and_settings_work_however_they_were_saved() {
+    let (home, company) = (Home::new(), Company::new());
+    company.issue(&home, "node", "member/1", DAY);
+    let node = Node::start(&home);
+
+    let encodings: [fn(&str) -> Vec<u8>; 3] = [
+        |text| text.into(),
+        |text| text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        |text| text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+    ];
+    for encode in encodings {
+        company.issue(&home, "me", "operator/100", DAY);
+        for name in ["me.crt", "me.key", "me.roots", "me.toml"] {
+            let path = home.path().join(name);
+            let text = fs::read_to_string(&path).unwrap().replace('\n', "\r\n");
+            fs::write(path, encode(&format!("\u{feff}{text}"))).unwrap();
+        }
+        succeeded(&node.ask(&home, "me.toml", "kv put colour blue"));
+    }
+}
+
+#[test]
 fn a_pem_file_works_under_any_name() {
     let home = Home::new();
     succeeded(&home.run(&["cluster", "init"]));

@@ -2,6 +2,8 @@
 //!
 //! A condition is a part of the write. `If-Match` becomes a condition of the transaction
 //! (`api/keys.rs`), and `If-None-Match: *` on an upload a rename that replaces nothing.
+//!
+//! The crate `headers` skips a malformed tag, so a write would run without its condition.
 
 use std::time::SystemTime;
 

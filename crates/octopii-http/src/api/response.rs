@@ -43,6 +43,8 @@ pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Returns a server-sent event. `data` is JSON, where a line break can only be white space.
+///
+/// `Sse` of axum hides the bytes of an event, which must count against the limit of memory.
 pub(super) fn event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> {
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     let mut event = format!("event: {name}\n{id}data: ").into_bytes();

@@ -1,4 +1,4 @@
-//! Parts of a URL as bytes. The extractors of axum accept only UTF-8.
+//! Parts of a URL as bytes. The extractors of axum and `form_urlencoded` yield only UTF-8.
 
 use axum::http::Uri;
 use percent_encoding::percent_decode_str;

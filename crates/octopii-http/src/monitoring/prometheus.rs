@@ -1,4 +1,7 @@
 //! The figures of a node in the text format of Prometheus.
+//!
+//! `prometheus-client` writes OpenMetrics, which differs, and wants to own the counters. Ours are
+//! a public snapshot, `Metrics`.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

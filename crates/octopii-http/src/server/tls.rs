@@ -1,9 +1,12 @@
 //! The certificate of the HTTP port.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::internal::{Expiry, FileKind, check_server_renewal, expiry_of_chain};
+use octopii::internal::{
+    Expiry, FileKind, check_server_renewal, decode_saved, expiry_of_chain, normalize_pem,
+};
 use octopii::vfs::{RealVfs, Vfs, read_file};
 use parking_lot::Mutex;
 use rustls::ServerConfig;
@@ -91,8 +94,7 @@ fn read(certificate: &Path, key: &Path) -> Result<LoadedCertificate, HttpError> 
         path: path.to_owned(),
         reason: reason.to_owned(),
     };
-    let content =
-        |path| read_file(&RealVfs, path, 1 << 20).map_err(|e| failed(path, &e.to_string()));
+    let content = |path| read_pem(path).map_err(|e| failed(path, &e.to_string()));
     // The errors of the parser can quote the key.
     let chain: Vec<_> = CertificateDer::pem_slice_iter(&content(certificate)?)
         .collect::<Result<_, _>>()
@@ -125,4 +127,33 @@ fn read(certificate: &Path, key: &Path) -> Result<LoadedCertificate, HttpError> 
         })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(LoadedCertificate { acceptor: Arc::new(config).into(), chain })
+}
+
+fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
+    let content = decode_saved(&read_file(&RealVfs, path, 1 << 20)?)?;
+    // Comments between the sections can be in any encoding.
+    Ok(normalize_pem(&String::from_utf8_lossy(&content)).into_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn joined_pem_files_are_read_however_they_were_saved() {
+        let issue = |name: &str| rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
+        let own = issue("own.example");
+        let other = issue("other.example");
+        let sections = [own.cert.pem(), other.cert.pem(), own.signing_key.serialize_pem()];
+        let text = sections.map(|pem| format!("\u{feff}{}", pem.replace('\n', "\r\n"))).concat();
+        let utf16 = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for saved in [text.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+            #[expect(clippy::disallowed_methods, reason = "the server reads real files")]
+            std::fs::write(&file, saved).unwrap();
+            let chain = read(file.path(), file.path()).unwrap().chain;
+            assert_eq!(chain, [own.cert.der().clone(), other.cert.der().clone()]);
+        }
+    }
 }

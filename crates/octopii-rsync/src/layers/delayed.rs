@@ -6,7 +6,6 @@
 use std::borrow::Cow;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, Seek, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
@@ -37,7 +36,8 @@ impl DelayedUpdates {
     pub(super) fn new(dir: DirHandle) -> Self {
         let host = Digest::of(rustix::system::uname().nodename().to_bytes()).to_string();
         let family = format!("{HIDDEN}delayed-{}-", &host[..8]);
-        let own = format!("{family}{}-{:x}-", std::process::id(), RandomState::new().hash_one(0));
+        // From the process id, `sweep` sees whether the run has ended.
+        let own = format!("{family}{}-{:x}-", std::process::id(), rand::random::<u64>());
         Self { dir, family, own, list: Mutex::default() }
     }
 

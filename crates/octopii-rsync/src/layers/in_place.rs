@@ -2,7 +2,6 @@
 //! written into the old file.
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -83,7 +82,7 @@ impl InPlaceLayer {
         let rewrite = Arc::new(InPlaceRewrite {
             dir: Arc::clone(&self.dir),
             path: path.to_owned(),
-            key: RandomState::new().hash_one(entry).to_le_bytes(),
+            key: rand::random(),
             setter,
             source: Mutex::default(),
         });

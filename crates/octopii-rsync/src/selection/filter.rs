@@ -488,7 +488,8 @@ fn prefix_len(dir: &Path) -> usize {
     if dir == Path::new("/") { 0 } else { dir.as_os_str().len() }
 }
 
-/// Resolves `.` and `..` without looking at the disk. A `..` at the top is dropped.
+/// Resolves `.` and `..` without looking at the disk. A `..` at the top is dropped, where
+/// `path-clean` would keep it.
 pub(crate) fn normalize(path: &Path) -> PathBuf {
     path.components().fold(PathBuf::new(), |mut plain, part| {
         match part {

@@ -66,10 +66,11 @@ pub async fn complete_path(program: OsString, typed: &HostPath) -> io::Result<Ve
     let LoginStreams { mut stdin, stdout, process } = program.start(command)?;
 
     // On standard input, the path does not pass the login shell.
-    let path = typed.path.to_string_lossy().replace('\'', r"'\''");
+    let path = typed.path.to_string_lossy();
+    let path = shlex::try_quote(&path).map_err(io::Error::other)?;
     let mut answer = Vec::new();
     let asking = async {
-        stdin.write_all(format!("marker={MARKER}; p='{path}'{SCRIPT}").as_bytes()).await?;
+        stdin.write_all(format!("marker={MARKER}; p={path}{SCRIPT}").as_bytes()).await?;
         drop(stdin);
         stdout.take(MAX_ANSWER).read_to_end(&mut answer).await
     };

@@ -32,6 +32,8 @@ pub(super) fn is_open(login: u32) -> io::Result<bool> {
 }
 
 /// Returns the process `login`, and then all processes below it.
+///
+/// Each login asks ten times a second, which is too often for a `ProcessTree` of the whole machine.
 pub(super) fn process_tree(login: u32) -> io::Result<Vec<u32>> {
     let mut found = vec![login];
     for examined in 0..MAX_PROCESSES {

@@ -86,9 +86,8 @@ struct SshProcess {
 
 /// Returns whether the command `line` has the options of OpenSSH.
 pub(crate) fn is_openssh(line: &OsStr) -> bool {
-    let line = line.to_string_lossy();
-    let first = line.split_whitespace().next();
-    first.is_some_and(|first| Path::new(first).file_name() == Some("ssh".as_ref()))
+    let first = shlex::Shlex::new(&line.to_string_lossy()).next();
+    first.is_some_and(|first| Path::new(&first).file_name() == Some("ssh".as_ref()))
 }
 
 impl LoginProgram for SshCommand {
@@ -444,6 +443,16 @@ mod tests {
         let script = format!("printf '%s\\n' '@ {alarm} @' a 'ssh-keygen -R' b c >&2; exit 255");
         let exit = run(&dir.path().join("login"), &script, true).await;
         assert_eq!(exit.messages, format!("{alarm} / b / c"));
+    }
+
+    #[test]
+    fn openssh_is_recognized_as_the_shell_reads_the_line() {
+        for line in ["ssh", " /usr/bin/ssh -p 22", "'/opt/my tools/ssh' -4", r#""$HOME/ssh""#] {
+            assert!(is_openssh(line.as_ref()), "{line}");
+        }
+        for line in ["", "sshpass -e ssh", "'/opt/ssh tools/login'", "'ssh"] {
+            assert!(!is_openssh(line.as_ref()), "{line}");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use octopii::internal::replace_tilde;
 use octopii::transfer::display_text;
 
 use crate::error::Error;
@@ -11,7 +12,8 @@ use crate::error::Error;
 /// Characters that make a remote path a pattern, unless it exists.
 pub const WILDCARDS: [char; 3] = ['*', '?', '['];
 
-/// Quotes one word. Bytes that a terminal must not receive are escaped in `$'…'`.
+/// Quotes one word of a command line that the user sees. Bytes that a terminal must not receive are
+/// escaped in `$'…'`, which `shlex` cannot write.
 pub fn quoted(word: &OsStr) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "/._-+:,@%".contains(c);
     match word.to_str().filter(|text| display_text(text) == *text) {
@@ -31,13 +33,8 @@ pub fn quoted(word: &OsStr) -> String {
 /// Replaces `~` by the home directory. No shell sees the path.
 pub fn expand_home(typed: &OsStr) -> Result<PathBuf, Error> {
     let typed = Path::new(if typed.is_empty() { ".".as_ref() } else { typed });
-    match (typed.strip_prefix("~"), std::env::home_dir()) {
-        (Ok(below), Some(home)) => Ok(home.join(below)),
-        (Ok(_), None) => {
-            Err(Error::failed("the ssh user has no home directory: write the whole path"))
-        }
-        (Err(_), _) => Ok(typed.to_owned()),
-    }
+    replace_tilde(typed)
+        .ok_or_else(|| Error::failed("the ssh user has no home directory: write the whole path"))
 }
 
 #[cfg(test)]

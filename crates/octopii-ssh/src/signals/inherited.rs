@@ -9,7 +9,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 use std::sync::LazyLock;
 
-use rustix::fs::{Access, access};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// `None` without `/proc`, as on macOS.
@@ -63,17 +62,8 @@ fn handled_although_ignored() -> Vec<String> {
 /// A shell would hide the error of a missing program, and can drop variables with unusual names.
 fn is_unchanged_by_shell(program: &OsStr) -> bool {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
-    is_executable(program)
+    which::which(program).is_ok()
         && std::env::vars_os().all(|(name, _)| name.as_bytes().iter().all(is_plain))
-}
-
-fn is_executable(program: &OsStr) -> bool {
-    let can_run = |path: &std::path::Path| path.is_file() && access(path, Access::EXEC_OK).is_ok();
-    if program.as_bytes().contains(&b'/') {
-        return can_run(program.as_ref());
-    }
-    let dirs = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&dirs).any(|dir| can_run(&dir.join(program)))
 }
 
 impl SignalSet {

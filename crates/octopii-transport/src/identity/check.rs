@@ -109,10 +109,7 @@ fn explain(error: &Error, usage: &str) -> String {
     }
 }
 
-fn between(earlier: UnixTime, later: UnixTime) -> String {
-    match later.as_secs().saturating_sub(earlier.as_secs()) {
-        seconds @ ..7200 => format!("{seconds} s"),
-        seconds @ ..172_800 => format!("{} hours", seconds / 3600),
-        seconds => format!("{} days", seconds / 86_400),
-    }
+fn between(earlier: UnixTime, later: UnixTime) -> humantime::FormattedDuration {
+    let seconds = later.as_secs().saturating_sub(earlier.as_secs());
+    humantime::format_duration(Duration::from_secs(seconds))
 }

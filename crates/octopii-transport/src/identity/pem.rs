@@ -18,7 +18,7 @@ pub(super) fn private_key(text: &str) -> Result<PrivatePkcs8KeyDer<'static>, Ide
 
 /// Repairs the result of joining files that begin with a byte order mark, or end without a line
 /// break. The parser would silently skip the section after such a place.
-pub(super) fn normalize(text: &str) -> String {
+pub fn normalize(text: &str) -> String {
     text.replace('\u{feff}', "").replace("----------BEGIN ", "-----\n-----BEGIN ")
 }
 

@@ -12,7 +12,13 @@ use std::str::FromStr;
 use std::sync::{Arc, LazyLock};
 use std::time::UNIX_EPOCH;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
+
 use super::{IdentityError, PeerRole};
+
+/// The characters that the text form escapes. Issued certificates depend on this set.
+const ESCAPED: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'_').remove(b'-').remove(b':');
 
 /// Permissions of a certificate with the role `client`, or of an HTTP token. The default is
 /// unrestricted. Cloning is cheap.
@@ -276,7 +282,7 @@ impl Rights {
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(limits) = &self.0 else { return Ok(()) };
-        let word = |key: &str, value: &[u8]| format!("{key}={}", escape(value));
+        let word = |key: &str, value: &[u8]| format!("{key}={}", percent_encode(value, ESCAPED));
         let mut words: Vec<_> =
             limits.prefixes.iter().map(|prefix| word("prefix", prefix)).collect();
         words.extend(limits.followed.iter().map(|name| word("follow", name.as_bytes())));
@@ -319,9 +325,10 @@ fn add_word(rights: Rights, word: &str) -> Option<Rights> {
         };
     };
 
-    let name = || String::from_utf8(unescape(value)?).ok();
+    let bytes = || Vec::from_iter(percent_decode_str(value));
+    let name = || String::from_utf8(bytes()).ok();
     match key {
-        "prefix" => Some(rights.with_prefix(unescape(value)?)),
+        "prefix" => Some(rights.with_prefix(bytes())),
         "follow" => Some(rights.with_follow(name()?)),
         "publish" => Some(rights.with_publish(name()?)),
         "expires" => Some(rights.until(value.parse().ok()?)),
@@ -346,29 +353,6 @@ fn covers(names: &[String], name: &str) -> bool {
     names.iter().any(|own| own == name || own == "*")
 }
 
-fn escape(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for byte in bytes {
-        if byte.is_ascii_alphanumeric() || b"/._-:".contains(byte) {
-            text.push(char::from(*byte));
-        } else {
-            text += &format!("%{byte:02X}");
-        }
-    }
-    text
-}
-
-fn unescape(text: &str) -> Option<Vec<u8>> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        bytes.extend(rest.as_bytes());
-    }
-    Some(bytes)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -380,6 +364,7 @@ mod tests {
         let text = "prefix=a%2C%20%3D%25%FF/,prefix=,read-only,calls,files,expires=7,lifetime=5";
         assert_eq!((rights.to_string().as_str(), text.parse()), (text, Ok(rights)));
         assert_eq!("".parse(), Ok(Rights::default()));
+        assert_eq!(Rights::default().with_prefix("._-:~*").to_string(), "prefix=._-:%7E%2A");
         let long = format!("prefix={}", "a".repeat(Rights::MAX_TEXT));
         for wrong in [
             "read-only,releases",

@@ -68,6 +68,8 @@ pub(super) fn sync_dir(dir: OwnedFd) -> io::Result<()> {
 /// A new file in the directory gives the handle with which to sync the whole file system. Where
 /// that call is missing or hides errors, the sync of the file commits the journal, which has the
 /// earlier changes of the directory.
+///
+/// `tempfile` cannot create a file relative to `from`.
 pub(super) fn sync_drop_box(from: BorrowedFd<'_>, dir: &Path) -> io::Result<()> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;

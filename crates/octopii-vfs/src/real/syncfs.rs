@@ -15,7 +15,7 @@ const RELIABLE: [u32; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x010
 const FIRST_KERNEL: (u32, u32) = (5, 17);
 
 static RELEASE: LazyLock<String> =
-    LazyLock::new(|| std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default());
+    LazyLock::new(|| rustix::system::uname().release().to_string_lossy().into_owned());
 
 /// Returns false if the file system or the kernel is unknown.
 pub(super) fn is_reliable(dir: BorrowedFd<'_>) -> bool {
@@ -36,7 +36,7 @@ mod tests {
     #[test]
     fn only_known_file_systems_and_kernels_are_trusted() {
         let (ext4, fuse, nfs, overlay) = (0xef53, 0x6573_5546, 0x6969, 0x794c_7630);
-        for release in ["5.17.0\n", "6.1.0-18-amd64\n", "10.0-rc1"] {
+        for release in ["5.17.0", "6.1.0-18-amd64", "10.0-rc1"] {
             assert!(is_known(ext4, release), "{release}");
             assert!(
                 ![fuse, nfs, overlay].iter().any(|other| is_known(*other, release)),

@@ -372,7 +372,7 @@ impl SegmentWriter {
                 mix = (mix ^ (mix >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
                 mix ^ (mix >> 31)
             }
-            // Random numbers of the standard library. The salt is not a secret.
+            // The salt is not a secret, and programs that use only the log need not build `rand`.
             None => std::hash::RandomState::new().build_hasher().finish(),
         }
     }

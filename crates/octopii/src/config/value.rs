@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use octopii_vfs::{RealVfs, Vfs};
+use unit_prefix::NumberPrefix;
 
 /// Parses a time, such as `250ms`, `30 s`, `1.5h`, `1h30m` or `1d`. A number alone is in seconds.
 ///
@@ -43,6 +44,14 @@ pub fn parse_size(text: &str) -> Option<u64> {
         .ok()
 }
 
+/// Formats a number of bytes with a binary unit, such as `1.50 KiB`.
+pub fn format_size(bytes: u64) -> String {
+    match NumberPrefix::binary(bytes as f64) {
+        NumberPrefix::Standalone(_) => format!("{bytes} B"),
+        NumberPrefix::Prefixed(prefix, number) => format!("{number:.2} {prefix}B"),
+    }
+}
+
 /// Splits a list at commas and line breaks. Ignores spaces around an item, and empty items.
 pub fn parse_list(text: &str) -> impl Iterator<Item = &str> {
     text.split([',', '\n']).map(str::trim).filter(|item| !item.is_empty())
@@ -54,9 +63,19 @@ pub fn parse_list(text: &str) -> impl Iterator<Item = &str> {
 /// A path that exists as it is written stays unchanged, so a node keeps the data that it has there.
 pub fn expand_home(path: impl Into<PathBuf>) -> PathBuf {
     let path = path.into();
-    match (path.strip_prefix("~"), std::env::home_dir()) {
-        (Ok(below), Some(home)) if !exists(&path) => home.join(below),
-        _ => path,
+    if path.starts_with("~") && !exists(&path) {
+        replace_tilde(&path).unwrap_or(path)
+    } else {
+        path
+    }
+}
+
+/// Like [`expand_home`], but also for a path that exists as it is written. Returns `None` if the
+/// path needs a home directory, and the user has none.
+pub fn replace_tilde(path: &Path) -> Option<PathBuf> {
+    match path.strip_prefix("~") {
+        Ok(below) => Some(std::env::home_dir()?.join(below)),
+        Err(_) => Some(path.to_owned()),
     }
 }
 

@@ -19,6 +19,7 @@ use super::handle::{ReleaseSnapshot, Releases};
 use super::status::readable;
 use super::switch::{SwitchIntent, SwitchOptions};
 use crate::certificates::now;
+use crate::config::value::format_size;
 use crate::release::exchange::call::is_transient;
 use crate::release::exchange::transfers::label;
 use crate::release::exchange::upload::VersionUpload;
@@ -285,25 +286,21 @@ async fn check_room(
         return Ok(());
     }
     let describe = |Shortage { node, needed, room }: &Shortage| {
-        format!("node {node} needs {} and has room for {}", size(*needed), size(*room))
+        format!(
+            "node {node} needs {} and has room for {}",
+            format_size(*needed),
+            format_size(*room)
+        )
     };
     let shortages: Vec<_> = shortages.iter().map(describe).collect();
     let message = format!(
         "this version of the release is {} in size, and does not fit on the disks of a majority of \
          the voters: {}; nothing was sent: exclude files, remove versions with `octopii release \
          rm`, or free some space on those nodes",
-        size(upload.content.bytes),
+        format_size(upload.content.bytes),
         shortages.join(", ")
     );
     Err(Status::new(Code::ResourceExhausted, message))
-}
-
-fn size(bytes: u64) -> String {
-    let units = [("TiB", 1_u64 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-    match units.into_iter().find(|(_, factor)| bytes >= *factor) {
-        Some((unit, factor)) => format!("{:.2} {unit}", bytes as f64 / factor as f64),
-        None => format!("{bytes} B"),
-    }
 }
 
 /// Gives the version its first holder. Returns the bytes of the last attempt.

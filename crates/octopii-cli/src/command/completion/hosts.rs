@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use octopii::internal::decode_saved;
+
 use super::syntax::{arguments_of, known_names};
+use crate::plan::sources;
 
 /// Maximum number of configuration files to read. They can include each other.
 const MAX_FILES: usize = 1000;
@@ -13,7 +16,7 @@ pub(super) fn complete(typed: &str, end: &str) -> Vec<String> {
     let home = std::env::home_dir().unwrap_or_default();
     let mut names = BTreeSet::new();
     for (dir, prefix) in [(home.join(".ssh"), ""), ("/etc/ssh".into(), "ssh_")] {
-        names.extend(configured(&home, &dir, dir.join(format!("{prefix}config"))));
+        names.extend(configured(&dir, dir.join(format!("{prefix}config"))));
         let known = read(&dir.join(format!("{prefix}known_hosts")));
         names.extend(known_names(&known).map(str::to_owned));
     }
@@ -24,7 +27,7 @@ pub(super) fn complete(typed: &str, end: &str) -> Vec<String> {
 }
 
 /// Returns the names in `config` and its included files. Their paths are relative to `dir`.
-fn configured(home: &Path, dir: &Path, config: PathBuf) -> Vec<String> {
+fn configured(dir: &Path, config: PathBuf) -> Vec<String> {
     let mut names = Vec::new();
     let mut seen = BTreeSet::new();
     let mut waiting = vec![config];
@@ -37,34 +40,40 @@ fn configured(home: &Path, dir: &Path, config: PathBuf) -> Vec<String> {
         let text = read(&file);
         names.extend(arguments_of("Host", &text));
         for pattern in arguments_of("Include", &text) {
-            let in_home = pattern.strip_prefix("~/").map(|rest| home.join(rest));
-            waiting.extend(expand(&in_home.unwrap_or_else(|| dir.join(&pattern))));
+            let pattern = dir.join(octopii::expand_home(pattern));
+            waiting.extend(sources::expand(&pattern).unwrap_or_default());
         }
     }
     names
 }
 
-/// Returns the paths that match a pattern with at most one star in each name.
-fn expand(pattern: &Path) -> Vec<PathBuf> {
-    let mut paths = vec![PathBuf::new()];
-    for name in pattern {
-        let Some((start, end)) = name.to_str().and_then(|name| name.split_once('*')) else {
-            paths.iter_mut().for_each(|path| path.push(name));
-            continue;
-        };
-        let fits = |name: &str| name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end));
-        let entries = paths.iter().flat_map(std::fs::read_dir).flatten().flatten();
-        let matching = entries.filter(|entry| entry.file_name().to_str().is_some_and(fits));
-        paths = matching.map(|entry| entry.path()).collect();
-    }
-    paths
-}
-
 fn read(path: &Path) -> String {
-    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
+    let content = std::fs::read(path).and_then(|saved| decode_saved(&saved));
+    String::from_utf8_lossy(&content.unwrap_or_default()).into_owned()
 }
 
 fn is_host_name(name: &str) -> bool {
     name.starts_with(char::is_alphanumeric)
         && name.chars().all(|c| c.is_alphanumeric() || "._-+".contains(c))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn included_files_are_found_by_any_wildcard() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("more")).unwrap();
+        for (name, text) in [
+            ("config", "\u{feff}Host a\r\nInclude m*/[0-9]?-*.conf config missing/*\r\n"),
+            ("more/10-web.conf", "Host b\n"),
+            ("more/web.conf", "Host no\n"),
+        ] {
+            fs::write(dir.path().join(name), text).unwrap();
+        }
+        assert_eq!(configured(dir.path(), dir.path().join("config")), ["a", "b"]);
+    }
 }

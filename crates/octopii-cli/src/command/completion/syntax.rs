@@ -1,4 +1,7 @@
 //! Reads an unfinished command line, and the names of hosts in the files of ssh. Expands nothing.
+//!
+//! `shlex` refuses an open quote, and cannot continue a word within one. Parsers of ssh's files
+//! check every setting and key, while completion needs only the names.
 
 /// A command line up to the cursor, without its quotes.
 #[derive(Debug, Default)]
@@ -73,7 +76,7 @@ impl TypedLine {
 /// Returns the arguments of all lines with this `keyword` in a configuration file of ssh.
 pub(crate) fn arguments_of(keyword: &str, config: &str) -> Vec<String> {
     let mut arguments = Vec::new();
-    for line in config.trim_start_matches('\u{feff}').lines() {
+    for line in config.lines() {
         if let Some((first, rest)) = line.trim_start().split_once([' ', '\t', '='])
             && first.eq_ignore_ascii_case(keyword)
         {

@@ -16,7 +16,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use octopii_ssh::internal::command_with_inherited_signals;
+use octopii_ssh::internal::{ProcessStat, command_with_inherited_signals};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, getppid, kill_process, setpgid, wait};
 use rustix::time::{ClockId, clock_gettime};
@@ -131,10 +131,9 @@ async fn serve(socket: &OsString, command: &mut Command) -> io::Result<()> {
 /// this group, such as that of Ctrl-Z, must not reach the guard, so it leaves before the command
 /// can start a daemon.
 fn spawn_and_leave_group(command: &mut Command) -> io::Result<Pid> {
-    let stat = std::fs::read_to_string("/proc/self/stat")?;
-    let group = stat.rsplit(") ").next().and_then(|fields| fields.split(' ').nth(2)?.parse().ok());
-    // A group outside of the namespace has the number 0, and can only be inherited.
-    if let Some(group @ 1..) = group {
+    // A group outside of the namespace has the number 0, and can only be inherited. The `getpgrp`
+    // of rustix cannot return that number.
+    if let group @ 1.. = ProcessStat::read("self")?.group {
         setpgid(None, None)?;
         command.process_group(group);
     }

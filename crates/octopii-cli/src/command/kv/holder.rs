@@ -1,7 +1,6 @@
 //! `octopii kv lock` and `kv hold`: runs a command only as long as a claim lasts.
 
 use std::ffi::OsString;
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;
@@ -96,7 +95,7 @@ async fn run_guarded(
     command: &[OsString],
     mut stop: StopSignal,
 ) -> io::Result<GuardReport> {
-    let name = format!("lock-{:016x}", RandomState::new().hash_one(()));
+    let name = format!("lock-{:016x}", rand::random::<u64>());
     let listener =
         std::os::unix::net::UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
     listener.set_nonblocking(true)?;

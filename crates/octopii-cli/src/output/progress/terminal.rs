@@ -5,6 +5,7 @@ use std::io;
 
 use indicatif::TermLike;
 use parking_lot::Mutex;
+use terminal_size::terminal_size_of;
 
 use crate::output::log::STDERR;
 use crate::output::screen;
@@ -20,10 +21,7 @@ impl QueuedTerminal {
     }
 
     pub(super) fn size() -> (u16, u16) {
-        let size = rustix::termios::tcgetwinsize(io::stderr()).ok();
-        size.map(|size| (size.ws_col, size.ws_row))
-            .filter(|size| size.0 > 0 && size.1 > 0)
-            .unwrap_or((80, 24))
+        terminal_size_of(io::stderr()).map_or((80, 24), |(width, height)| (width.0, height.0))
     }
 
     fn move_cursor(&self, steps: usize, direction: char) -> io::Result<()> {

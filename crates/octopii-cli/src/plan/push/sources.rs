@@ -110,7 +110,10 @@ fn classify(path: &Path, links: LinkPolicy) -> FoundSourceKind {
     }
 }
 
-fn expand(typed: &Path) -> Result<Vec<PathBuf>, String> {
+/// Returns the existing paths that a shell would make of the wildcards in `typed`, in order.
+///
+/// The crate `glob` would skip names that are not UTF-8, and has no limit.
+pub(crate) fn expand(typed: &Path) -> Result<Vec<PathBuf>, String> {
     let mut paths = vec![PathBuf::new()];
     for part in typed.iter().map(PathComponent::new) {
         let mut longer = Vec::new();

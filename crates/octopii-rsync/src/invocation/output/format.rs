@@ -192,7 +192,7 @@ impl OutFormat {
     }
 }
 
-/// Separates the thousands, as in `1,234,567`.
+/// Separates the thousands, as rsync does: `1,234,567`.
 fn with_commas(n: u64) -> String {
     if n < 1000 { n.to_string() } else { format!("{},{:03}", with_commas(n / 1000), n % 1000) }
 }
@@ -211,6 +211,7 @@ fn unslashed(item: &Item) -> &[u8] {
     item.path.strip_suffix(b"/").unwrap_or(&item.path)
 }
 
+/// Returns the nine letters of rsync's `%B`.
 fn permissions(mode: u32) -> String {
     let triple = |(shift, special, letters): (u32, u32, &str)| {
         let has = |bit: u32| usize::from(mode & bit != 0);

@@ -23,6 +23,7 @@ use tokio::time::sleep;
 
 use super::{HELPER, SOCKET, USERS_PROGRAM, open_terminal};
 use crate::foreign_messages::asks_yes_or_no;
+use crate::machine::processes::ProcessStat;
 
 /// Interval at which the terminal is read. macOS cannot wait for `/dev/tty`.
 const READ_INTERVAL: Duration = Duration::from_millis(20);
@@ -134,6 +135,8 @@ impl SshQuestion<'_> {
 }
 
 /// The terminal during a question. Dropping this restores its settings.
+///
+/// The password prompts of libraries block, so the end of the login could not cancel them.
 struct TerminalPrompt {
     device: File,
     settings: Termios,
@@ -205,12 +208,7 @@ async fn receive_terminal(command: &UnixStream) -> io::Result<OwnedFd> {
 
 /// Returns false if the keys of a process's terminal are for another job, or for the shell.
 fn is_in_foreground(process: i32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-    let fields: Vec<_> = stat.rsplit(") ").next().unwrap_or_default().split(' ').collect();
-    match fields[..] {
-        [_state, _parent, group, _session, _terminal, foreground, ..] => group == foreground,
-        _ => true,
-    }
+    ProcessStat::read(process).ok().is_none_or(|stat| stat.group == stat.foreground_group)
 }
 
 async fn when_ready(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {

@@ -1,4 +1,7 @@
 //! Addresses of this machine.
+//!
+//! They come from `/proc`, because `getifaddrs` does not tell which IPv6 addresses are deprecated
+//! or tentative.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
