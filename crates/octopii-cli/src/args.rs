@@ -258,7 +258,7 @@ fn expand_paths(command: clap::Command) -> clap::Command {
     let expand = |arg: clap::Arg| match arg.get_value_parser().type_id()
         == ValueParser::path_buf().type_id()
     {
-        true => arg.value_parser(PathBufValueParser::new().map(octopii::expand_home)),
+        true => arg.value_parser(PathBufValueParser::new().map(octopii::internal::expand_home)),
         false => arg,
     };
     command.mut_args(expand).mut_subcommands(expand_paths)

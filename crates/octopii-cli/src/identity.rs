@@ -95,7 +95,7 @@ pub(crate) fn issue_temporary(
     let dir = authority_dir
         .map_or_else(octopii::identity::state_dir, |dir| Ok(dir.to_owned()))
         .map_err(Failure::failed)?;
-    let authority = octopii::identity::local_authority(&RealVfs, &dir).map_err(Failure::failed)?;
+    let authority = octopii::internal::local_authority(&RealVfs, &dir).map_err(Failure::failed)?;
     authority.issue_as(id.unwrap_or_else(client_id), PeerRole::Operator).map_err(Failure::failed)
 }
 

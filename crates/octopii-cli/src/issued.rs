@@ -9,8 +9,8 @@ use std::path::Path;
 
 use octopii::NodeId;
 use octopii::identity::{ClusterId, PeerRole};
-use octopii::internal::create_dir_durable;
-use octopii::vfs::{RealVfs, read_file};
+use octopii::internal::{create_dir_durable, read_file};
+use octopii::vfs::RealVfs;
 
 use crate::output::log::ADVICE;
 

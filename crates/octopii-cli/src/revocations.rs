@@ -9,9 +9,9 @@ use std::sync::Arc;
 use octopii::NodeBuilder;
 use octopii::identity::{Identity, Revocation};
 use octopii::internal::{
-    RevocationStore, create_dir_durable, split_revocations, write_file_durable,
+    RevocationStore, create_dir_durable, read_file, split_revocations, write_file_durable,
 };
-use octopii::vfs::{RealVfs, read_file};
+use octopii::vfs::RealVfs;
 use parking_lot::Mutex;
 
 use crate::exit::Failure;

@@ -12,9 +12,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use octopii::internal::{decode_text, describe_content};
 use octopii::network::Transport;
 use octopii::transfer::{Pairing, PairingError, PairingOptions, Ticket, TicketError, TicketUse};
-use octopii::vfs::{decode_text, describe_content};
 use octopii_ssh::internal::TICKET_VARIABLE;
 use serde_json::json;
 

@@ -9,7 +9,8 @@ use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
 use octopii::identity::HttpToken;
-use octopii::vfs::{RealVfs, create_file_durable, decode_text, read_private_file};
+use octopii::internal::{decode_text, read_private_file};
+use octopii::vfs::{RealVfs, create_file_durable};
 use octopii::{Code, OctopiiNode};
 use octopii_sha256::internal::sha256;
 use parking_lot::Mutex;

@@ -11,11 +11,11 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, header};
 use octopii::identity::{HttpToken, Right, Rights};
-use octopii::internal::HeldVersion;
+use octopii::internal::{Guest, HeldVersion};
 use octopii::kv::KeyRange;
 use octopii::network::Executor;
 use octopii::release::Release;
-use octopii::{Code, Guest, Kv};
+use octopii::{Code, Kv};
 
 use crate::access::ClientConnection;
 use crate::app::AppState;

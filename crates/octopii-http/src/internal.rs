@@ -3,4 +3,5 @@
 
 #[cfg(feature = "fuzzing")]
 pub use crate::api::fuzzing;
+pub use crate::monitoring::prometheus::prometheus_text;
 pub use crate::server::HttpPort;

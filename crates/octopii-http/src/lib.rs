@@ -33,5 +33,4 @@ mod routes;
 mod server;
 
 pub use error::HttpError;
-pub use monitoring::prometheus::prometheus_text;
 pub use server::HttpServer;

@@ -197,6 +197,7 @@ impl Consensus {
     /// Call this before [`bootstrap`](Self::bootstrap) on a node that is the only initial member.
     /// If the node has lost its log, `bootstrap` then fails. Without the wait, the node serves an
     /// empty cluster until the first call stops it.
+    #[doc(hidden)]
     pub async fn wait_for_earlier_cluster(&self) {
         let inner = Arc::clone(&self.inner);
         self.run(async move {
@@ -207,6 +208,7 @@ impl Consensus {
 
     /// Commits an entry that changes nothing, to prove that the cluster accepts writes. The state
     /// machine does not see it. Fails like [`propose`](Self::propose).
+    #[doc(hidden)]
     #[compile_once]
     pub async fn check_commit(&self) -> Result<(), ConsensusError> {
         match self.submit_unchecked(Command::no_op(), false).await {
@@ -226,9 +228,10 @@ impl Consensus {
         self.submit(Command::new(ProposalId::default(), command.into()), true).await
     }
 
-    /// Proposes a command that a client has numbered with a [`Proposer`](crate::Proposer).
+    /// Proposes a command that a client has numbered with a `Proposer`.
     /// Otherwise like [`propose`](Self::propose). The command is applied once, even if the client
     /// proposes it through several members.
+    #[doc(hidden)]
     pub async fn propose_numbered(&self, numbered: Bytes) -> Result<Bytes, ConsensusError> {
         match Command::decode(numbered) {
             Ok(command) => self.submit(command, false).await,
@@ -419,6 +422,7 @@ impl Consensus {
     }
 
     /// Like [`backup`](Self::backup), but a node with a doubtful state returns that state.
+    #[doc(hidden)]
     #[compile_once]
     pub async fn force_backup(
         &self,
@@ -495,6 +499,7 @@ impl Consensus {
 
     /// Returns the incarnation of every member. Two nodes belong to the same cluster if they have a
     /// member with the same id and incarnation. Sends no requests.
+    #[doc(hidden)]
     pub fn incarnations(&self) -> BTreeMap<NodeId, u64> {
         let membership = self.inner.local().membership();
         membership.nodes().map(|(id, member)| (*id, member.incarnation)).collect()

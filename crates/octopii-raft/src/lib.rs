@@ -45,16 +45,13 @@ pub use config::RaftConfig;
 pub use consensus::status::{MemberStatus, PeerProgress, Role, Status};
 pub use consensus::{Consensus, ConsensusOptions};
 pub use error::{BootstrapError, ConsensusError, SnapshotError, StartError, UnreachableMember};
-pub use kv::command::{LockCommand, LockLease, LockReply, LockState};
 pub use kv::machine::KvStore;
 pub use kv::message::{
     Condition, KeyRange, KvChange, KvCommand, KvDecodeError, KvEntry, KvEvent, KvQuery, KvReply,
     KvResponse, KvTransaction, Operation,
 };
-pub use log::incarnation::{ensure_incarnation, incarnation};
-pub use protocol::proposal::{OpenProposal, Proposer};
-pub use snapshot::restore::{Survivor, adopt_backup, stage_backup};
-pub use snapshot::stream::BackupVerifier;
+pub use log::incarnation::ensure_incarnation;
+pub use snapshot::restore::stage_backup;
 pub use state_machine::{Rejected, SnapshotSource, StateMachine};
 pub use stats::{RequestStats, Stats};
 pub use store::Entries;

@@ -239,6 +239,7 @@ impl Client {
 
     /// Calls `method` on an existing connection with raw bytes, like [`call_raw`](Self::call_raw).
     /// Sends the request again only if the peer was full.
+    #[doc(hidden)]
     pub async fn call_on(
         &self,
         connection: &Connection,

@@ -8,5 +8,6 @@ pub use crate::client::{ServerRegistry, changing_servers};
 pub use crate::codec::fingerprint::ListOrder;
 pub use crate::diagnostic::check_error;
 pub use crate::evolution::{MethodTypes, find_lost_field};
-pub use crate::reflection::describe;
+pub use crate::reflection::{METHODS, describe};
+pub use crate::server::local::LocalCall;
 pub use crate::status::{Cause, caller_revoked, dial_status, is_caller_revoked};

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::process::Command;
 
-use octopii_vfs::{EntryKind, ExtendedAttributes, RealVfs, Status, read_file};
+use octopii_vfs::internal::read_file;
+use octopii_vfs::{EntryKind, ExtendedAttributes, RealVfs, Status};
 use parking_lot::Mutex;
 
 use super::options::Options;

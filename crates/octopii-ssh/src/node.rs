@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use octopii::identity::Identity;
-use octopii::internal::{RefusingPolicy, temporary_config};
-use octopii::network::{Limits, Transport, Tunnels};
+use octopii::internal::{RefusingPolicy, Tunnels, temporary_config};
+use octopii::network::{Limits, Transport};
 use octopii::transfer::INBOX;
 use octopii::{NodeBuilder, OctopiiNode, OctopiiRuntime};
 use tempfile::TempDir;

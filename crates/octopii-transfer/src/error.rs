@@ -402,6 +402,7 @@ impl FailureCode {
     ];
 
     /// Returns the number in the wire format. `formats/transfer.md` lists the codes.
+    #[doc(hidden)]
     pub fn to_u16(self) -> u16 {
         match self {
             Self::UnknownPurpose => 1,
@@ -427,6 +428,7 @@ impl FailureCode {
     }
 
     /// Converts a number from the wire format.
+    #[doc(hidden)]
     pub fn from_u16(code: u16) -> Self {
         match code {
             0 => Self::Other(0),

@@ -1,6 +1,7 @@
 //! Items for the other crates of Octopii. They are no part of the API, and can change with every
 //! version.
 
+pub use crate::directory::SharedDir;
 pub use crate::directory::fanout::WORTH_A_CHUNK;
 pub use crate::directory::hash::hash_file;
 pub use crate::directory::receiver::stored_files::StoredFiles;

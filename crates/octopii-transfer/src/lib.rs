@@ -97,8 +97,7 @@ pub use digest::{Digest, NotADigest};
 pub use directory::decode_tree_message;
 
 pub use directory::{
-    ReceivedTree, SharedDir, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy,
-    TreeTerms,
+    ReceivedTree, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy, TreeTerms,
 };
 pub use display::{display_path, display_text};
 pub use error::{FailureCode, Refusal, SourceError, StartError, TransferError};

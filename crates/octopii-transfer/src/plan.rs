@@ -22,7 +22,7 @@ use bytes::Bytes;
 use octopii_sha256::internal::HashCache;
 use octopii_transport::NodeId;
 use octopii_transport::internal::WorkClass;
-use octopii_vfs::ChangedDirs;
+use octopii_vfs::internal::ChangedDirs;
 
 use self::copy_links::CopyLinks;
 use self::missing_disks::MissingDisks;
@@ -79,9 +79,10 @@ pub(crate) struct ArrivedFile {
 }
 
 /// Declares [`TransferPlan`]. A row has the getter, with `&` if it borrows, the setter, the type
-/// and the default.
+/// and the default. `@hidden` marks an option that only our own crates set.
 macro_rules! options {
-    ($($(#[$doc:meta])* $name:ident($($borrow:tt)?) $set:ident: $type:ty = $default:expr;)*) => {
+    ($($(#[doc = $doc:literal])* $(@$hidden:ident)?
+        $name:ident($($borrow:tt)?) $set:ident: $type:ty = $default:expr;)*) => {
         /// All options of a transfer, for a push, a fetch or a watch.
         ///
         /// Start with [`push`](Self::push) or [`fetch`](Self::fetch). The getter of an option
@@ -131,12 +132,14 @@ macro_rules! options {
             }
 
             $(
-                $(#[$doc])*
+                $(#[doc = $doc])*
+                $(#[doc($hidden)])?
                 pub fn $name(&self) -> $($borrow)? $type {
                     $($borrow)? self.$name
                 }
 
                 #[doc = concat!("Sets [`", stringify!($name), "`](Self::", stringify!($name), ").")]
+                $(#[doc($hidden)])?
                 pub fn $set(&mut self, value: $type) -> &mut Self {
                     self.$name = value;
                     self
@@ -223,7 +226,7 @@ options! {
     /// The only directories to read. All others must not have changed since the last complete
     /// transfer to this receiver, and the transfer fails if the receiver lacks one of them. A watch
     /// sets this. Default: all.
-    changed(&) set_changed: Option<ChangedDirs> = None;
+    @hidden changed(&) set_changed: Option<ChangedDirs> = None;
     /// Up to 20 older copies of a directory at the receiver, as paths relative to the new copy. A
     /// file with the same content and metadata in one of them becomes a hard link to it, and counts
     /// as unchanged. The link is durable at the end of the transfer. The older copies never change.
@@ -265,25 +268,25 @@ options! {
     quorum() set_quorum: Option<usize> = None;
 
     /// Whether a push fails unless its source is a directory. Default: no.
-    only_directory() set_only_directory: bool = false;
+    @hidden only_directory() set_only_directory: bool = false;
     /// Identifies a pushed directory at the receiver, which updates a directory only from the same
     /// source. Default: this machine and the path.
     source_id(&) set_source_id: Option<String> = None;
     /// Whether this node has a different id in each run. Its id is then not part of the default
     /// [`source_id`](Self::source_id). Default: no.
-    temporary_node_id() set_temporary_node_id: bool = false;
+    @hidden temporary_node_id() set_temporary_node_id: bool = false;
     /// Path that the user has named, if the caller has resolved its symbolic links. It is a part of
     /// the default [`source_id`](Self::source_id). Default: the path of the source.
-    typed_path(&) set_typed_path: Option<PathBuf> = None;
+    @hidden typed_path(&) set_typed_path: Option<PathBuf> = None;
     /// All sources of the command, as absolute paths without symbolic links, each with a flag that
     /// says whether it is sent without exclude patterns. The push of a directory fails if its
     /// destination contains one of these sources, or if the push removes entries and its
     /// destination is inside a source without patterns. Default: none.
-    all_sources(&) set_all_sources: Arc<[(PathBuf, bool)]> = Arc::default();
+    @hidden all_sources(&) set_all_sources: Arc<[(PathBuf, bool)]> = Arc::default();
     /// Device of the file system that must contain a pushed directory. An unmounted file system
     /// leaves an empty directory, and [`delete`](Self::delete) would remove everything. Default:
     /// any.
-    device() set_device: Option<u64> = None;
+    @hidden device() set_device: Option<u64> = None;
 }
 
 impl TransferPlan {

@@ -196,6 +196,7 @@ impl Transfer {
     ///
     /// Discards content that differs from the size in the offer, or from `digest`. If the future is
     /// dropped, the transfer continues until `content` ends.
+    #[doc(hidden)]
     pub fn receive_local(
         &self,
         offer: Offer,

@@ -173,6 +173,7 @@ impl FailureReason {
     }
 
     /// Returns the code of the directory format (see `formats/tree.md`).
+    #[doc(hidden)]
     pub fn to_u16(self) -> u16 {
         match self {
             Self::Other(code) => code,
@@ -181,6 +182,7 @@ impl FailureReason {
     }
 
     /// Converts a code of the directory format.
+    #[doc(hidden)]
     pub fn from_u16(code: u16) -> Self {
         Self::KNOWN.iter().find(|it| it.1 == code).map_or(Self::Other(code), |it| it.0)
     }

@@ -42,8 +42,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use self::meeting::RendezvousTable;
 pub use self::memory::MemoryLink;
 pub(crate) use self::receiver::receive;
+use crate::internal::Tunnels;
 use crate::socket::tunnels::DatagramPath;
-use crate::{Connection, Executor, Monitor, Tunnels};
+use crate::{Connection, Executor, Monitor};
 
 /// First byte of a control stream, and of a bulk connection.
 pub(crate) const FIRST_BYTE: u8 = 0xfd;

@@ -29,9 +29,10 @@ use std::time::Instant;
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics};
 use quinn_proto::RttEstimator;
 
+use crate::Congestion;
+use crate::internal::Tunnels;
 use crate::socket::jumbo::PeerDistance;
 use crate::socket::tunnels::{DatagramPath, PathSwitch, SelectedPath, SentTotals};
-use crate::{Congestion, Tunnels};
 use acks::{AckWindowBypass, ArrivalCounter};
 use demand::{DemandMeter, LatencyDemand, WriteCounts};
 use link_shares::LinkShares;

@@ -30,11 +30,12 @@ use crate::connection::sampler::ConnectionSampler;
 use crate::connection::slots::{StreamClass, StreamSlots};
 use crate::connection::stream::{BulkDiverter, lost};
 use crate::identity::peer_certificate::PeerCertificate;
+use crate::internal::RequestQueue;
 use crate::socket::canonical;
 use crate::work_class::{PerClass, WorkClass};
 use crate::{
-    CertificateHash, Identity, Limits, PeerIdentity, RecvStream, RequestQueue, Rights, SendStream,
-    StreamError, StreamKind,
+    CertificateHash, Identity, Limits, PeerIdentity, RecvStream, Rights, SendStream, StreamError,
+    StreamKind,
 };
 
 /// A connection to a peer with a verified certificate. Clones are handles to the same connection.
@@ -203,6 +204,7 @@ impl Connection {
     }
 
     /// Returns the number of open streams, in both directions.
+    #[doc(hidden)]
     pub fn streams_open(&self) -> usize {
         self.state.activity.open()
     }
@@ -218,6 +220,7 @@ impl Connection {
 
     /// Opens a stream like [`open`](Self::open), and writes `first` and `rest` together with the
     /// kind. A small request thus leaves in one packet. Copies `first`, but not `rest`.
+    #[doc(hidden)]
     pub async fn open_with(
         &self,
         kind: StreamKind,
@@ -251,6 +254,7 @@ impl Connection {
     ///
     /// Fails at once with [`StreamError::TooMany`] if such calls have their whole share of the
     /// peer's streams.
+    #[doc(hidden)]
     pub async fn open_lasting(
         &self,
         kind: StreamKind,
@@ -377,6 +381,7 @@ impl Connection {
     }
 
     /// Returns the queue of the requests of this kind that this node sends on the connection.
+    #[doc(hidden)]
     pub fn queue(&self, kind: StreamKind) -> &RequestQueue {
         self.queue_for(WorkClass::Application, kind)
     }
@@ -391,6 +396,7 @@ impl Connection {
     /// first call creates it.
     ///
     /// A connection holds one such value. Returns `None` if the value has another type.
+    #[doc(hidden)]
     pub fn attached<T: Default + Send + Sync + 'static>(&self) -> Option<&T> {
         self.state.attached.get_or_init(|| Box::<T>::default()).downcast_ref()
     }
@@ -507,12 +513,14 @@ impl Connection {
     /// Cheap: the transport updates the result once a second. It becomes `true` after a second with
     /// a loss of more than 1 % and at least two packets. Round trips of up to 2 ms never count as
     /// lossy. It becomes `false` after ten seconds without loss.
+    #[doc(hidden)]
     pub fn is_lossy(&self) -> bool {
         self.state.sampler.is_lossy()
     }
 
     /// Returns the recent traffic of all streams, and how long it has waited for the link.
-    pub fn link_load(&self) -> crate::LinkLoad {
+    #[doc(hidden)]
+    pub fn link_load(&self) -> crate::internal::LinkLoad {
         self.state.bulk.load().unwrap_or_else(|| crate::congestion::link_load(&self.inner))
     }
 

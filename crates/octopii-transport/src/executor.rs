@@ -248,6 +248,7 @@ impl Executor {
     }
 
     /// Returns whether blocking work runs in place (see [`Executor::simulated`]).
+    #[doc(hidden)]
     pub fn is_simulated(&self) -> bool {
         matches!(self.blocking, BlockingMode::Inline)
     }

@@ -40,10 +40,7 @@ mod socket;
 mod work_class;
 
 pub use address::{Address, NotAnAddress};
-pub use backoff::Backoff;
-pub use congestion::load::LinkLoad;
 pub use congestion::profile::{Congestion, Profile};
-pub use connection::queue::{InFlight, RequestQueue};
 pub use connection::stats::{Health, PeerStats};
 pub use connection::stream::{RecvStream, SendStream, StreamError, StreamKind};
 pub use connection::{Connection, ConnectionStats};
@@ -57,13 +54,12 @@ pub use identity::{
 };
 pub use join::{
     Admission, Applicant, JoinError, JoinRefusal, JoinToken, Ticket, TicketError, TicketUse,
-    TokenError, TokenVerifier, join, join_with_ticket,
+    TokenError, TokenVerifier, join,
 };
 pub use limits::Limits;
-pub use monitor::latency::{Histogram, Sample, Sampler};
+pub use monitor::latency::Histogram;
 pub use monitor::{Event, EventKind, Monitor};
 pub use options::EndpointOptions;
 pub use pool::resolver::Resolve;
 pub use socket::DatagramSocket;
 pub use socket::tcp::Transport;
-pub use socket::tunnels::Tunnels;

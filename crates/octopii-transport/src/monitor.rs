@@ -181,6 +181,7 @@ impl Monitor {
     }
 
     /// Stores an event and logs it.
+    #[doc(hidden)]
     pub fn record(&self, kind: EventKind, message: impl Into<String>) {
         let message = message.into();
         let mut state = self.state.lock();
@@ -207,6 +208,7 @@ impl Monitor {
 
     /// Like [`record`](Self::record), for events that peers can repeat. Records one of each kind
     /// per minute.
+    #[doc(hidden)]
     pub fn record_repeated(&self, kind: EventKind, message: impl Into<String>) {
         let now = Instant::now();
         let mut state = self.state.lock();
@@ -236,6 +238,7 @@ impl Monitor {
 
     /// Adds limits with a count of 0. A monitoring system can then detect their first hit as an
     /// increase.
+    #[doc(hidden)]
     pub fn declare_limits(&self, names: &[&'static str]) {
         let mut state = self.state.lock();
         for name in names {
@@ -244,6 +247,7 @@ impl Monitor {
     }
 
     /// Counts a request that a limit has refused or delayed.
+    #[doc(hidden)]
     pub fn hit(&self, limit: &'static str) {
         *self.state.lock().limits.entry(limit).or_default() += 1;
     }

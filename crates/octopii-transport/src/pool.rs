@@ -21,7 +21,8 @@ use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::{Backoff, ConnectError, Connection, Executor, NodeId};
+use crate::internal::Backoff;
+use crate::{ConnectError, Connection, Executor, NodeId};
 
 /// Opens and serves the connections of a [`ConnectionPool`].
 pub(crate) trait Dialer: Send + Sync + 'static {

@@ -28,8 +28,7 @@ use self::system::SystemSocket;
 use crate::{BindError, Executor};
 
 /// Datagram socket that replaces the operating system's in
-/// [`EndpointOptions::socket`](crate::EndpointOptions::socket). Simulated networks and
-/// [`Tunnels`](crate::Tunnels) implement it.
+/// [`EndpointOptions::socket`](crate::EndpointOptions::socket). Simulated networks implement it.
 pub trait DatagramSocket: Send + Sync + fmt::Debug + 'static {
     /// Returns the address at which peers reach this socket.
     fn local_addr(&self) -> io::Result<SocketAddr>;

@@ -92,8 +92,7 @@ pub fn classify_content(head: &[u8]) -> ContentKind {
     }
 }
 
-/// Reads a whole text file, pipe or device. Fails like [`read_file`](crate::read_file) and
-/// [`decode_text`].
+/// Reads a whole text file, pipe or device. Fails like `read_file` and [`decode_text`].
 pub fn read_text(file: &dyn VfsFile, limit: u64) -> io::Result<String> {
     decode_text(read_whole(file, limit)?)
 }

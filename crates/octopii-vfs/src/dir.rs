@@ -116,7 +116,7 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
     }
 
     /// Attaches a note of at most 1 KiB to the directory at `path`, or removes it. The note is the
-    /// extended attribute [`NOTE`]. Durable after [`sync_entry`](Self::sync_entry).
+    /// extended attribute `user.octopii.owner`. Durable after [`sync_entry`](Self::sync_entry).
     fn set_note(&self, path: &Path, note: Option<&[u8]>) -> io::Result<()> {
         let _ = (path, note);
         Err(io::ErrorKind::Unsupported.into())

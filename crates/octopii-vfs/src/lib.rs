@@ -10,7 +10,7 @@
 //! - A created, renamed or removed *name* is durable after [`Vfs::sync_dir`] of its directory.
 //!
 //! All calls block. This crate has no clock and no async code. Its only thread is that of a
-//! [`DirWatcher`] on macOS.
+//! watch on macOS.
 //!
 //! [`RealVfs`] has one back end for Linux, and one with the calls of POSIX for macOS. The feature
 //! `posix-switch` is for tests: with it, the environment variable `OCTOPII_VFS=posix` selects the
@@ -42,19 +42,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-pub use content::{decode_text, describe_content, read_text};
-pub use dir::{DirHandle, NOTE, VfsDir};
-pub use durable::{
-    create_dir_all_durable, create_file_durable, read_file, read_private_file, write_file_durable,
-};
+pub use dir::{DirHandle, VfsDir};
+pub use durable::create_file_durable;
 pub use inode::{
     Attributes, EntryKind, ExtendedAttributes, SpecialFile, Status, Timestamp, VfsInode,
 };
 pub use layer::{DirLayer, FileLayer, VfsLayer};
 pub use names::Names;
 pub use real::RealVfs;
-pub use staging::{STAGING_PREFIX, staging_name};
-pub use watch::{ChangedDirs, DirWatcher};
 
 /// Shared handle to an open file.
 pub type FileHandle = Arc<dyn VfsFile>;

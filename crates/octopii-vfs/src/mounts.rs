@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::{Vfs, read_file};
+use crate::Vfs;
+use crate::internal::read_file;
 
 const MOUNT_TABLE: &str = "/proc/self/mountinfo";
 const FSTAB: &str = "/etc/fstab";

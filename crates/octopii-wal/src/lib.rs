@@ -58,6 +58,8 @@ mod error;
 mod format;
 #[cfg(all(test, shuttle))]
 mod interleavings;
+#[doc(hidden)]
+pub mod internal;
 mod log;
 mod options;
 mod recovery;
@@ -79,7 +81,6 @@ pub use options::delay::CommitDelay;
 pub use options::{Committer, Durability, MAX_ENTRY, MAX_INDEX, Options};
 pub use recovery::Tail;
 pub use tools::dump::{DumpItem, DumpedChange, DumpedRecord, dump};
-pub use tools::inspect::{Inspection, SegmentInfo, TopicInfo, inspect};
 pub use tools::salvage::{Salvage, SalvageError, SalvagedTopic, salvage};
 pub use tools::verify::{Verification, verify};
 

@@ -12,7 +12,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use octopii_vfs::create_dir_all_durable;
+use octopii_vfs::internal::create_dir_all_durable;
 
 use crate::commit::committer;
 use crate::commit::reclaim::LaggingTopic;

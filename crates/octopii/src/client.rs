@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_macros::compile_once;
-use octopii_raft::Proposer;
+use octopii_raft::internal::Proposer;
 use octopii_raft::internal::watch::Feed;
 use octopii_rpc::{Client as RpcClient, Code, Status};
 use octopii_transport::{

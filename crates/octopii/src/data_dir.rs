@@ -12,9 +12,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use octopii_raft::{ensure_incarnation, incarnation};
+use octopii_raft::ensure_incarnation;
+use octopii_raft::internal::incarnation;
 use octopii_transport::{ClusterAuthority, Executor, Identity, NodeId, PeerRole};
-use octopii_vfs::{LockGuard, Vfs, create_dir_all_durable, read_file, write_file_durable};
+use octopii_vfs::internal::{create_dir_all_durable, read_file, write_file_durable};
+use octopii_vfs::{LockGuard, Vfs};
 use octopii_wal::{Options as LogOptions, WriteAheadLog};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 

@@ -3,26 +3,28 @@
 
 pub use octopii_raft::internal::releases::check_name;
 pub use octopii_raft::internal::{BackupMark, Survey};
-pub use octopii_rpc::internal::{Cause, describe};
+pub use octopii_rpc::internal::{Cause, LocalCall, METHODS, describe};
 pub use octopii_sha256::internal::HashCache;
 pub use octopii_transfer::internal::{
     BUNDLE, Bundle, CopyLinks, MissingDisks, Precedence, Reconnect, ViewError, WORTH_A_CHAIN,
     WORTH_A_CHUNK, is_own_name, is_unsafe_link, rules,
 };
+pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{
-    ARRIVAL_PERIOD, BulkRoute, BulkTotals, DatagramPath, DescriptorPermit, Expiry, MemoryLink,
-    ProbeSize, ProbeToken, SentTotals, UdpProbe, check_server_renewal, expiry_of, expiry_of_chain,
-    keeps_arriving, normalize_pem, pipe, renewal_of, time_on_slow_link,
+    ARRIVAL_PERIOD, Backoff, BulkRoute, BulkTotals, DatagramPath, DescriptorPermit, Expiry,
+    LinkLoad, MemoryLink, ProbeSize, ProbeToken, RequestQueue, SentTotals, Tunnels, UdpProbe,
+    check_server_renewal, expiry_of, expiry_of_chain, keeps_arriving, normalize_pem, pipe,
+    renewal_of, split_revocations, time_on_slow_link,
 };
-pub use octopii_transport::{Backoff, RevocationStore};
+pub use octopii_vfs::FileKind;
 pub use octopii_vfs::internal::{
-    ContentKind, check_creatable, classify_content, create_dir_durable, decode_saved, real_path,
-    text_reader,
+    ContentKind, check_creatable, classify_content, create_dir_durable, decode_saved, decode_text,
+    describe_content, read_file, read_private_file, real_path, text_reader, write_file_durable,
 };
-pub use octopii_vfs::{FileKind, write_file_durable};
+pub use octopii_wal::internal::inspect;
 
 pub use crate::certificates::renewal::follow_renewals;
-pub use crate::client::{deny_if_revoked, has_ipv6};
+pub use crate::client::{client_bind_address, deny_if_revoked, has_ipv6};
 #[cfg(feature = "fuzzing")]
 pub use crate::cluster::backup_file::parse_backup;
 pub use crate::cluster::restore::{restored_mark, unrestored_versions};
@@ -31,16 +33,20 @@ pub use crate::config::load::load_file_alone;
 pub use crate::config::parse_values;
 pub use crate::config::value::{format_size, replace_tilde};
 pub use crate::config::variables::{Misspelling, find_misspelt_variable};
-pub use crate::data_dir::identity_files::read_external;
-pub use crate::data_dir::local_authority::xdg_dir;
+pub use crate::config::{expand_home, parse_list};
+pub use crate::data_dir::identity_files::{read_authority, read_external};
+pub use crate::data_dir::local_authority::{local_authority, xdg_dir};
 #[cfg(feature = "fuzzing")]
 pub use crate::fetch::fuzzing;
+pub use crate::fetch::sharing::download::Download;
 pub use crate::metrics::verdict::Verdict;
+pub use crate::node::guest::Guest;
 pub use crate::release::held::{HeldVersion, Listed};
 #[cfg(feature = "fuzzing")]
 pub use crate::release::local::manifest::parse_manifest;
 pub use crate::release::local::site::MARKER as RELEASE_MARKER;
 pub use crate::release::switch::RolledBack;
+pub use crate::service::ECHO;
 pub use crate::service::health::Report;
 pub use crate::temporary::{
     RefusingPolicy, sweep_after_success, temporary_config, transfer_options,
@@ -51,4 +57,3 @@ pub mod direct {
 
     pub use crate::release::direct::{History, RollbackTarget, Sender, finish_switch, serve};
 }
-pub use octopii_transport::internal::split_revocations;

@@ -29,7 +29,6 @@ mod watch;
 
 use bytes::Bytes;
 use octopii_macros::compile_once;
-pub use octopii_raft::internal::TokenRefusal;
 pub use octopii_raft::internal::watch::WatchStats;
 pub use octopii_raft::{Condition, KeyRange, KvChange, KvEntry, KvEvent, Operation};
 use octopii_raft::{Consensus, ConsensusError, KvCommand, KvQuery, KvReply, KvResponse, Role};

@@ -119,13 +119,9 @@ pub mod testing;
 
 pub use bytes::Bytes;
 pub use client::Client;
-pub use config::{
-    Config, ConfigError, HttpSettings, IdentitySource, expand_home, parse_duration, parse_list,
-    parse_size,
-};
+pub use config::{Config, ConfigError, HttpSettings, IdentitySource, parse_duration, parse_size};
 pub use error::{DataDirError, StartError};
 pub use kv::Kv;
-pub use node::guest::Guest;
 pub use node::peer::Peer;
 pub use node::{NodeBuilder, OctopiiNode};
 pub use octopii_raft::ConsensusError;
@@ -164,10 +160,10 @@ pub use runtime::{OctopiiRuntime, RuntimeOptions};
 pub mod rpc {
     pub use octopii_rpc::{
         Advice, Bincode, CallOptions, Client as RpcClient, ClientOptions, Code, Codec, CodecError,
-        Context, Encoding, FieldInfo, Json, LocalCall, METHODS, MessengerOptions, Metadata,
-        MetadataError, MethodInfo, Requests, ResponseMetadata, ResponseStream, Responses,
-        RetryPolicy, Router, SelfDescribing, Sender, ServerOptions, Status, TraceContext, TypeInfo,
-        Upload, VariantContent, VariantInfo, service,
+        Context, Encoding, FieldInfo, Json, MessengerOptions, Metadata, MetadataError, MethodInfo,
+        Requests, ResponseMetadata, ResponseStream, Responses, RetryPolicy, Router, SelfDescribing,
+        Sender, ServerOptions, Status, TraceContext, TypeInfo, Upload, VariantContent, VariantInfo,
+        service,
     };
 
     pub use octopii_rpc::{
@@ -177,8 +173,6 @@ pub mod rpc {
 
     pub use octopii_rpc::internal::ServerRegistry;
     pub use octopii_rpc::{Extensions, Servers, middleware};
-
-    pub use crate::service::ECHO;
 }
 
 /// The replicated state machine: your own state, the key-value store's commands, members and their
@@ -189,7 +183,7 @@ pub mod raft {
         KvQuery, KvReply, KvResponse, KvStore, KvTransaction, MachineError, MemberStatus,
         PeerProgress, RaftConfig, Rejected, Role, SnapshotError, SnapshotSource,
         StartError as ConsensusStartError, StateMachine, StateView, StateWriter,
-        Status as ConsensusStatus, Survivor, UnreachableMember,
+        Status as ConsensusStatus, UnreachableMember,
     };
 
     pub use crate::cluster::backup::{Backup, BackupOptions};
@@ -228,8 +222,8 @@ pub mod identity {
     pub use crate::certificates::revocation::{RevokeRequest, RevokedSummary};
     pub use crate::certificates::rotation::RotateError;
     pub use crate::config::{ExternalIdentity, IdentitySource};
-    pub use crate::data_dir::identity_files::{read_authority, read_identity};
-    pub use crate::data_dir::local_authority::{local_authority, state_dir};
+    pub use crate::data_dir::identity_files::read_identity;
+    pub use crate::data_dir::local_authority::state_dir;
     pub use crate::error::JoinClusterError;
 }
 
@@ -245,22 +239,21 @@ pub mod identity {
 pub mod network {
     pub use octopii_transport::{
         Acceptor, AcceptorTaken, Address, BindError, Congestion, ConnectError, Connection,
-        ConnectionStats, DatagramSocket, Endpoint, EndpointOptions, Executor, Health, InFlight,
-        Incoming, Limits, LinkLoad, NodeId, NotAnAddress, PeerStats, Profile, RecvStream,
-        RequestQueue, Resolve, SendStream, StreamError, StreamKind, Transport, Tunnels,
+        ConnectionStats, DatagramSocket, Endpoint, EndpointOptions, Executor, Health, Incoming,
+        Limits, NodeId, NotAnAddress, PeerStats, Profile, RecvStream, Resolve, SendStream,
+        StreamError, StreamKind, Transport,
     };
 
-    pub use crate::client::client_bind_address;
     pub use crate::config::EndpointSettings;
 }
 
 /// The file system that a node uses, which a test can replace.
 pub mod vfs {
     pub use octopii_vfs::{
-        Attributes, ChangedDirs, DirEntry, DirHandle, EntryKind, ExtendedAttributes, FileHandle,
-        FileKind, FileVersion, LockGuard, Metadata as FileMetadata, Names, OpenMode, RealVfs,
-        SpecialFile, Status as InodeStatus, Timestamp, Vfs, VfsDir, VfsFile, VfsInode, VfsLayer,
-        create_file_durable, decode_text, describe_content, read_file, read_private_file,
+        Attributes, DirEntry, DirHandle, EntryKind, ExtendedAttributes, FileHandle, FileKind,
+        FileVersion, LockGuard, Metadata as FileMetadata, Names, OpenMode, RealVfs, SpecialFile,
+        Status as InodeStatus, Timestamp, Vfs, VfsDir, VfsFile, VfsInode, VfsLayer,
+        create_file_durable,
     };
 }
 
@@ -268,9 +261,9 @@ pub mod vfs {
 pub mod wal {
     pub use octopii_wal::{
         AppendFuture, Batch, CommitDelay, Committer, Cursor, Damage, DumpItem, DumpedChange,
-        DumpedRecord, Durability, DurableFuture, Error, Inspection, LaggingTopic, OpenError,
-        Options, ReadyFuture, Salvage, SalvageError, SalvagedTopic, SegmentInfo, Stats, Tail,
-        Ticket, Topic, TopicInfo, Verification, WriteAheadLog, dump, inspect, salvage, verify,
+        DumpedRecord, Durability, DurableFuture, Error, LaggingTopic, OpenError, Options,
+        ReadyFuture, Salvage, SalvageError, SalvagedTopic, Stats, Tail, Ticket, Topic,
+        Verification, WriteAheadLog, dump, salvage, verify,
     };
 
     pub use crate::config::WalSettings;

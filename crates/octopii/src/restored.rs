@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_transport::{ClusterAuthority, Endpoint, Revocation, RevocationSubject};
-use octopii_vfs::{Vfs, read_file, write_file_durable};
+use octopii_vfs::Vfs;
+use octopii_vfs::internal::{read_file, write_file_durable};
 
 use crate::certificates::{control_executor, now, revocation};
 use crate::error::{DataDirError, io_error};

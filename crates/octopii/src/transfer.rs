@@ -52,7 +52,6 @@ pub use crate::fetch::error::FetchError;
 pub use crate::fetch::list::SharedFiles;
 pub use crate::fetch::message::{SharedFile, SharedKind};
 pub use crate::fetch::request::{Fetch, Fetched};
-pub use crate::fetch::sharing::download::Download;
 pub use crate::fetch::sharing::shares::SharedPath;
 pub use crate::fetch::watch::{FetchEvent, FetchWatch};
 pub use crate::node::inbox::INBOX;

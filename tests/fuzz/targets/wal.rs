@@ -9,7 +9,8 @@ use octopii_fuzz::LimitedAllocator;
 use octopii_fuzz::image;
 use octopii_fuzz::memory::Memory;
 use octopii_wal::vfs::Vfs;
-use octopii_wal::{Committer, Error, Options, WriteAheadLog, inspect};
+use octopii_wal::{Committer, Error, Options, WriteAheadLog};
+use octopii_wal::internal::inspect;
 
 #[global_allocator]
 static ALLOCATOR: LimitedAllocator = LimitedAllocator;

@@ -9,11 +9,12 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use octopii::rpc::ECHO;
+use octopii::internal::ECHO;
 use octopii::{OctopiiNode, OctopiiRuntime, testing};
 use octopii_bench::Outcome;
 use octopii_bench::report::median;
-use octopii_transport::{Histogram, Sampler};
+use octopii_transport::Histogram;
+use octopii_transport::internal::Sampler;
 
 use crate::cpu;
 

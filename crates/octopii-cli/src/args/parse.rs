@@ -34,7 +34,7 @@ pub(super) fn peer(text: &str) -> Result<Address, String> {
 
 /// Parses a list of addresses, with commas or spaces between them.
 pub(super) fn peers(text: &str) -> Result<Vec<Address>, String> {
-    let peers: Vec<_> = octopii::parse_list(text)
+    let peers: Vec<_> = octopii::internal::parse_list(text)
         .flat_map(str::split_whitespace)
         .map(peer)
         .collect::<Result<_, _>>()?;

@@ -4,8 +4,9 @@ mod request_check;
 
 use std::io::BufRead;
 
+use octopii::internal::METHODS;
 use octopii::rpc::{
-    CallOptions, Encoding, METHODS, MethodInfo, ResponseMetadata, Responses, RpcClient, Sender,
+    CallOptions, Encoding, MethodInfo, ResponseMetadata, Responses, RpcClient, Sender,
 };
 use octopii::{Client, Code, Status};
 use serde_json::Value;

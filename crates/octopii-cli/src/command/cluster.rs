@@ -418,7 +418,7 @@ fn issue(
 }
 
 fn read_authority(path: &Path) -> Result<ClusterAuthority, Failure> {
-    octopii::identity::read_authority(&RealVfs, path).map_err(Failure::failed)?.ok_or_else(|| {
+    octopii::internal::read_authority(&RealVfs, path).map_err(Failure::failed)?.ok_or_else(|| {
         Failure::failed(format!(
             "{}: no such file; `octopii cluster init` creates an authority",
             path.display()

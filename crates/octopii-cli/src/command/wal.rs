@@ -5,11 +5,12 @@ use std::ops::{ControlFlow, Range};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use octopii::internal::inspect;
 use octopii::transfer::display_path;
 use octopii::vfs::RealVfs;
 use octopii::wal::{
-    Damage, DumpItem, DumpedChange, DumpedRecord, Options, SalvagedTopic, Tail, dump, inspect,
-    salvage, verify,
+    Damage, DumpItem, DumpedChange, DumpedRecord, Options, SalvagedTopic, Tail, dump, salvage,
+    verify,
 };
 use serde_json::{Value, json};
 

@@ -8,7 +8,8 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use octopii::identity::{PeerRole, local_authority, state_dir};
+use octopii::identity::{PeerRole, state_dir};
+use octopii::internal::local_authority;
 use octopii::kv::WatchError;
 use octopii::vfs::RealVfs;
 use octopii::{Address, Client, Code, Kv, OctopiiRuntime, Status};

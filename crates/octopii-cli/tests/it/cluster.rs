@@ -84,7 +84,7 @@ impl ProcessCluster {
 
     fn client(&self, runtime: &OctopiiRuntime, nodes: Vec<SocketAddr>) -> Client {
         let authority =
-            octopii::identity::local_authority(&RealVfs, &self.home.path().join("state")).unwrap();
+            octopii::internal::local_authority(&RealVfs, &self.home.path().join("state")).unwrap();
         Client::new(runtime, &authority.issue(1 << 40).unwrap(), nodes, DEADLINE).unwrap()
     }
 

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use octopii::identity::Right;
+use octopii::internal::Download;
 use octopii::transfer::{
-    Digest, Download, FailureCode, Location, Refusal, SharedFile, SharedKind, decode_name,
-    encode_name,
+    Digest, FailureCode, Location, Refusal, SharedFile, SharedKind, decode_name, encode_name,
 };
 use octopii::{Code, Status};
 use octopii_sha256::internal::Sha256;

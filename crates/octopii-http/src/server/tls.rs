@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii::internal::{
-    Expiry, FileKind, check_server_renewal, decode_saved, expiry_of_chain, normalize_pem,
+    Expiry, FileKind, check_server_renewal, decode_saved, expiry_of_chain, normalize_pem, read_file,
 };
-use octopii::vfs::{RealVfs, Vfs, read_file};
+use octopii::vfs::{RealVfs, Vfs};
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;

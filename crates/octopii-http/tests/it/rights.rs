@@ -7,8 +7,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use octopii::identity::{
-    ClusterAuthority, Identity, NameRules, PeerRole, Right, Rights, TokenRequest, local_authority,
+    ClusterAuthority, Identity, NameRules, PeerRole, Right, Rights, TokenRequest,
 };
+use octopii::internal::local_authority;
 use octopii::kv::{KeyRange, WatchError};
 use octopii::raft::{
     DiskStateMachine, KvCommand, KvQuery, KvResponse, KvStore, MachineError, StateView, StateWriter,
@@ -290,7 +291,7 @@ async fn renewal_keeps_the_rights_and_the_end() {
 async fn certificate_is_announced_before_its_end() {
     let fixture = Fixture::start().await;
     let expiring = async |count| {
-        let text = octopii_http::prometheus_text(&fixture.node().metrics().await);
+        let text = octopii_http::internal::prometheus_text(&fixture.node().metrics().await);
         assert!(text.contains(&format!("\noctopii_certificates_expiring {count}\n")), "{text}");
     };
     let [later, soon] = [8, 6].map(|days| {
@@ -326,7 +327,7 @@ async fn external_certificate_is_announced_in_its_last_quarter() {
         let adjust =
             |config: &mut Config| config.identity = IdentitySource::Identity(identity.clone());
         let cluster = Cluster::configured(1, adjust, |builder| builder).await;
-        let text = octopii_http::prometheus_text(&cluster.nodes[0].metrics().await);
+        let text = octopii_http::internal::prometheus_text(&cluster.nodes[0].metrics().await);
         assert!(text.contains(&format!("\noctopii_certificates_expiring {count}\n")), "{text}");
     }
 }

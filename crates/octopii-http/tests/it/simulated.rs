@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use octopii::identity::{ClusterAuthority, PeerRole, Rights};
 use octopii::kv::WatchError;
 use octopii::{Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime};
-use octopii_http::prometheus_text;
+use octopii_http::internal::prometheus_text;
 use octopii_testkit::{DEADLINE, SimDisk, eventually, loopback, simulated};
 use octopii_transport::EndpointOptions;
 use tokio::time::timeout;

@@ -8,7 +8,8 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::TokioIo;
-use octopii::identity::{HttpToken, HttpTokenRequest, PeerRole, local_authority};
+use octopii::identity::{HttpToken, HttpTokenRequest, PeerRole};
+use octopii::internal::local_authority;
 use octopii::testing::{Configs, configs};
 use octopii::{
     Client, Config, HttpSettings, IdentitySource, NodeBuilder, OctopiiNode, OctopiiRuntime,

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use octopii_transport::{EventKind, Monitor, NodeId};
-use octopii_vfs::{OpenMode, Vfs, read_file, write_file_durable};
+use octopii_vfs::internal::{read_file, write_file_durable};
+use octopii_vfs::{OpenMode, Vfs};
 
 use crate::apply::revisions::Divergence;
 use crate::apply::state::DISPUTED;

@@ -25,6 +25,7 @@ impl Consensus {
     /// Returns whether each lease is renewed. If it is not, propose
     /// [`RenewLease`](crate::KvCommand::RenewLease). The lease may have ended, or this node may
     /// lag.
+    #[doc(hidden)]
     pub async fn renew_leases(&self, leases: Vec<u64>) -> Result<Vec<bool>, ConsensusError> {
         self.renew_leases_of(None, leases).await
     }

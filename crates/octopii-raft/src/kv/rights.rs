@@ -109,6 +109,7 @@ impl StoreCaller {
     }
 
     /// Like [`Consensus::renew_leases`], but a limited certificate renews only its own leases.
+    #[doc(hidden)]
     pub async fn renew_leases(&self, leases: Vec<u64>) -> Result<Vec<bool>, ConsensusError> {
         self.consensus
             .renew_leases_of(self.owns_leases().then(|| LeaseOwner::Node(self.owner())), leases)

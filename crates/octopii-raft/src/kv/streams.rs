@@ -65,6 +65,7 @@ impl Consensus {
     /// Lists keys of a [`KvStore`](crate::KvStore) at one revision, linearizably. Returns the
     /// revision and pages of about 1 MiB. Each is an encoded [`KvReply`] with
     /// [`KvResponse::Found`].
+    #[doc(hidden)]
     pub async fn list_keys(
         &self,
         keys: KeyRange,
@@ -114,6 +115,7 @@ impl Consensus {
     ///
     /// The node keeps nothing for a watcher between two calls, so a slow one costs the others
     /// nothing.
+    #[doc(hidden)]
     #[compile_once]
     pub async fn watch_keys(
         &self,

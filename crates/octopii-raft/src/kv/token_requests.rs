@@ -48,6 +48,7 @@ pub fn staged_http_tokens(
 impl Consensus {
     /// Stores a token in a [`KvStore`](crate::KvStore). `now` is the time in seconds since 1970.
     /// Safe to repeat.
+    #[doc(hidden)]
     #[compile_once]
     pub async fn create_http_token(
         &self,
@@ -58,6 +59,7 @@ impl Consensus {
     }
 
     /// Removes the token with this id, and returns whether it existed.
+    #[doc(hidden)]
     #[compile_once]
     pub async fn revoke_http_token(&self, id: u64) -> Result<bool, ConsensusError> {
         self.propose_access(&AccessCommand::Revoke(id)).await
@@ -79,6 +81,7 @@ impl Consensus {
 
     /// Returns the token with this hash from the state of this node, which can be outdated. The
     /// token may have expired.
+    #[doc(hidden)]
     #[compile_once]
     pub async fn find_http_token(
         &self,
@@ -92,6 +95,7 @@ impl Consensus {
 
     /// Returns the id of the token that owns a lease, from the state of this node. The owner never
     /// changes.
+    #[doc(hidden)]
     #[compile_once]
     pub async fn lease_owner(&self, lease: u64) -> Result<Option<u64>, ConsensusError> {
         self.require_store()?;
@@ -105,6 +109,7 @@ impl Consensus {
     ///
     /// For at least five minutes, a command with the same `idempotency` returns the same reply and
     /// changes nothing.
+    #[doc(hidden)]
     #[compile_once]
     pub async fn propose_for_token(
         &self,

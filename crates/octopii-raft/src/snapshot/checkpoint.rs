@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use octopii_vfs::{Vfs, write_file_durable};
+use octopii_vfs::Vfs;
+use octopii_vfs::internal::write_file_durable;
 
 use crate::protocol::version::ClusterVersion;
 use crate::snapshot::file::{VerifiedSnapshot, trailer};

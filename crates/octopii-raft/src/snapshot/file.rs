@@ -252,16 +252,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s.snap");
         write(&RealVfs, &path, &header(), Box::new(BytesSource(vec![5; 40])), &OPEN).unwrap();
-        let whole = octopii_vfs::read_file(&RealVfs, &path, 1 << 20).unwrap();
+        let whole = octopii_vfs::internal::read_file(&RealVfs, &path, 1 << 20).unwrap();
         for at in 0..whole.len() {
             let mut damaged = whole.clone();
             damaged[at] ^= 0x40;
-            octopii_vfs::write_file_durable(&RealVfs, &path, &damaged).unwrap();
+            octopii_vfs::internal::write_file_durable(&RealVfs, &path, &damaged).unwrap();
             assert!(
                 matches!(open(&RealVfs, &path), Err(SnapshotError::Damaged { .. })),
                 "byte {at}"
             );
-            octopii_vfs::write_file_durable(&RealVfs, &path, &whole[..at]).unwrap();
+            octopii_vfs::internal::write_file_durable(&RealVfs, &path, &whole[..at]).unwrap();
             assert!(
                 matches!(open(&RealVfs, &path), Err(SnapshotError::Damaged { .. })),
                 "cut at {at}"

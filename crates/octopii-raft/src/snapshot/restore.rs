@@ -6,7 +6,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use octopii_transport::{Address, NodeId};
-use octopii_vfs::{OpenMode, Vfs, create_dir_all_durable, describe_content};
+use octopii_vfs::internal::{create_dir_all_durable, describe_content};
+use octopii_vfs::{OpenMode, Vfs};
 use octopii_wal::WriteAheadLog;
 
 use crate::error::{SnapshotError, StartError};

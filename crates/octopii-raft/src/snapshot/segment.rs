@@ -84,7 +84,8 @@ mod tests {
     use std::io;
 
     use bytes::Bytes;
-    use octopii_vfs::{RealVfs, write_file_durable};
+    use octopii_vfs::RealVfs;
+    use octopii_vfs::internal::write_file_durable;
 
     use super::*;
     use crate::KvStore;

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii_vfs::{FileKind, Vfs, create_dir_all_durable};
+use octopii_vfs::internal::create_dir_all_durable;
+use octopii_vfs::{FileKind, Vfs};
 use parking_lot::Mutex;
 
 use crate::error::SnapshotError;

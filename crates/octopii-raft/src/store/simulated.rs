@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use octopii_vfs::{Vfs, read_file, write_file_durable};
+use octopii_vfs::Vfs;
+use octopii_vfs::internal::{read_file, write_file_durable};
 use serde_bytes::ByteBuf;
 
 use super::{Entries, HEADER_KEY, Store, StoreChanges, StoreKey, StoreView};

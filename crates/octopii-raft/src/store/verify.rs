@@ -17,7 +17,8 @@ use bytes::Buf;
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::file::{BLOBS_FOLDER, TABLES_FOLDER};
 use lsm_tree::{AbstractTree, AnyTree, BlobFile, Table};
-use octopii_vfs::{OpenMode, RealVfs, Vfs, read_file, write_file_durable};
+use octopii_vfs::internal::{read_file, write_file_durable};
+use octopii_vfs::{OpenMode, RealVfs, Vfs};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 

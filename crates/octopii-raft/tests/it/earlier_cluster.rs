@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use octopii_raft::{BootstrapError, RaftConfig, Role, StartError, Survivor};
+use octopii_raft::internal::Survivor;
+use octopii_raft::{BootstrapError, RaftConfig, Role, StartError};
 use octopii_testkit::simulated;
 
 use crate::cluster::{Cluster, Node, form, leader};

@@ -281,10 +281,11 @@ async fn damaged_snapshot_without_replacement_prevents_the_start() {
         .filter(|n| n.to_string_lossy().ends_with(".snap"))
         .max()
         .unwrap();
-    let mut bytes = octopii_vfs::read_file(&RealVfs, &state.join(&name), 1 << 20).unwrap();
+    let mut bytes =
+        octopii_vfs::internal::read_file(&RealVfs, &state.join(&name), 1 << 20).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    octopii_vfs::write_file_durable(&RealVfs, &state.join(&name), &bytes).unwrap();
+    octopii_vfs::internal::write_file_durable(&RealVfs, &state.join(&name), &bytes).unwrap();
 
     let endpoint = cluster.bind(1).await;
     let error = cluster.open(&endpoint, cluster.machine()).await.unwrap_err();

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_raft::{ConsensusError, KvCommand, KvQuery, KvResponse, Proposer, RaftConfig};
+use octopii_raft::internal::Proposer;
+use octopii_raft::{ConsensusError, KvCommand, KvQuery, KvResponse, RaftConfig};
 use octopii_testkit::{eventually, simulated};
 use octopii_wal::CommitDelay;
 use tokio::time::{Instant, sleep};

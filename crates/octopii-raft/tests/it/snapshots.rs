@@ -39,10 +39,10 @@ fn newest_snapshot(dir: &Path) -> PathBuf {
 }
 
 pub(crate) fn flip_a_byte(path: &Path) {
-    let mut bytes = octopii_vfs::read_file(&RealVfs, path, 1 << 30).unwrap();
+    let mut bytes = octopii_vfs::internal::read_file(&RealVfs, path, 1 << 30).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    octopii_vfs::write_file_durable(&RealVfs, path, &bytes).unwrap();
+    octopii_vfs::internal::write_file_durable(&RealVfs, path, &bytes).unwrap();
 }
 
 /// Starts three nodes, and stops one until it lags so far that it needs a snapshot. Returns the

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
-use octopii_raft::{
-    ConsensusError, KeyRange, KvCommand, KvTransaction, Operation, Proposer, RaftConfig,
-};
+use octopii_raft::internal::Proposer;
+use octopii_raft::{ConsensusError, KeyRange, KvCommand, KvTransaction, Operation, RaftConfig};
 use octopii_testkit::{DEADLINE, eventually, seeds, simulated};
 use octopii_transport::NodeId;
 use octopii_vfs::{RealVfs, Vfs, VfsLayer};

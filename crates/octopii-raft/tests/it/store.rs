@@ -10,7 +10,8 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use octopii_raft::{KvReply, KvResponse, RaftConfig, SnapshotError, StartError};
 use octopii_testkit::{eventually, eventually_blocking, simulated};
-use octopii_vfs::{RealVfs, Vfs, VfsLayer, read_file};
+use octopii_vfs::internal::read_file;
+use octopii_vfs::{RealVfs, Vfs, VfsLayer};
 
 use crate::cluster::{Cluster, Node, form, leader, put};
 use crate::snapshots::{check, compacting, fill, flip_a_byte, stop_until_snapshot_needed};

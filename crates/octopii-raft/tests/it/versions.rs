@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use octopii_raft::{ConsensusError, LockCommand, LockLease, LockReply, LockState, RaftConfig};
+use octopii_raft::internal::{LockCommand, LockLease, LockReply, LockState};
+use octopii_raft::{ConsensusError, RaftConfig};
 use octopii_rpc::{Context, Router, Server, ServerOptions, StreamKind};
 use octopii_testkit::{eventually, loopback, simulated};
 use octopii_transport::Endpoint;

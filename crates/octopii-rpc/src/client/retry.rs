@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt, TryFutureExt};
-use octopii_transport::{Address, Backoff};
+use octopii_transport::Address;
+use octopii_transport::internal::Backoff;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

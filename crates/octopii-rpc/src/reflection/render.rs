@@ -22,6 +22,7 @@ impl MethodInfo {
     ///
     /// The result is a single line of limited length without control characters, even if the
     /// description comes from a hostile peer.
+    #[doc(hidden)]
     pub fn json_signature(&self) -> String {
         TypeRenderer::new(self).signature()
     }
@@ -31,6 +32,7 @@ impl MethodInfo {
     /// optional field.
     ///
     /// The lines have limited lengths and no control characters, as in the signature.
+    #[doc(hidden)]
     pub fn json_types(&self) -> Vec<String> {
         let mut renderer = TypeRenderer::new(self);
         renderer.signature();

@@ -7,12 +7,13 @@ use serde::de::DeserializeOwned;
 
 use super::raw_name;
 use crate::evolution::MethodTypes;
+use crate::internal::METHODS;
 use crate::reflection::{DescriptionBudget, TYPES, TypeProbes, explore};
 use crate::reflection::{EXTENSIBLE, KEEPS, ProbeFn};
 use crate::status::{Code, Status};
 use crate::wire::body::MethodBodies;
 use crate::wire::body::ReaderId;
-use crate::{Context, METHODS, MethodInfo, Router};
+use crate::{Context, MethodInfo, Router};
 
 impl Router {
     /// Sets signature, documentation and idempotence of a registered method. The default signature
@@ -83,9 +84,9 @@ impl Router {
         describe_methods(self.methods.values().map(|method| (method.info.clone(), method.probes)))
     }
 
-    /// Registers [`METHODS`], which describes itself and every method registered so far. Clients
-    /// check their types before they call one of these methods, and can send the values that
-    /// bincode cannot carry. [`Server::spawn`](crate::Server::spawn) calls this for you.
+    /// Registers `octopii.methods`, which describes itself and every method registered so far.
+    /// Clients check their types before they call one of these methods, and can send the values
+    /// that bincode cannot carry. [`Server::spawn`](crate::Server::spawn) calls this for you.
     ///
     /// # The check of types
     ///

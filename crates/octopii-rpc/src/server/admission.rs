@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_transport::internal::{PerClass, WorkClass};
-use octopii_transport::{Histogram, Monitor, NodeId, Sample, Sampler, StreamError};
+use octopii_transport::internal::{PerClass, Sample, Sampler, WorkClass};
+use octopii_transport::{Histogram, Monitor, NodeId, StreamError};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, SetOnce};
 use tokio::time::timeout;

@@ -68,6 +68,7 @@ impl Server {
     /// called it from `addr`. The caller must have authenticated `peer`.
     ///
     /// Returns the responses. An error ends them. Dropping the stream cancels the call.
+    #[doc(hidden)]
     pub fn call_local(
         &self,
         peer: PeerIdentity,

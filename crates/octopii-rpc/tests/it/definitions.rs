@@ -76,7 +76,7 @@ async fn names_of_the_author_hide_none_of_the_macro() {
 async fn a_raw_identifier_has_two_names_for_callers_and_one_for_the_server() {
     let Link { client, to, .. } = &link();
     let listed: Vec<octopii_rpc::MethodInfo> =
-        client.call(to, octopii_rpc::METHODS, &(), SOON).await.unwrap();
+        client.call(to, octopii_rpc::internal::METHODS, &(), SOON).await.unwrap();
     for name in ["ordinary.move", "ordinary.r#move"] {
         assert_eq!(client.call(to, name, "x", SOON).await, Ok("ordinary.r#move".to_owned()));
         assert_eq!(listed.iter().find(|method| method.name == name).unwrap().arguments, ["type"]);

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
+use octopii_rpc::internal::METHODS;
 use octopii_rpc::{
-    Bincode, Call, CallOptions, Client, Code, Codec, Context, Encoding, METHODS, MethodInfo, Reply,
-    Request, Requests, ResponseStream, Router, ServerOptions, Shape, Status,
+    Bincode, Call, CallOptions, Client, Code, Codec, Context, Encoding, MethodInfo, Reply, Request,
+    Requests, ResponseStream, Router, ServerOptions, Shape, Status,
 };
 use octopii_testkit::{DEADLINE, simulated};
 use octopii_transport::StreamKind;

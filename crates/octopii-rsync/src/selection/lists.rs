@@ -6,8 +6,8 @@ use std::fmt;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use octopii_vfs::internal::decode_saved;
-use octopii_vfs::{RealVfs, read_file};
+use octopii_vfs::RealVfs;
+use octopii_vfs::internal::{decode_saved, read_file};
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 

@@ -5,9 +5,8 @@ use std::io;
 use std::path::Path;
 
 use octopii_testkit::{Operation, SimDisk, Trace};
-use octopii_vfs::{
-    OpenMode, Vfs, create_dir_all_durable, create_file_durable, read_file, write_file_durable,
-};
+use octopii_vfs::internal::{create_dir_all_durable, read_file, write_file_durable};
+use octopii_vfs::{OpenMode, Vfs, create_file_durable};
 
 fn names(vfs: &dyn Vfs, dir: &str) -> BTreeSet<String> {
     let entries = vfs.read_dir(Path::new(dir)).unwrap();

@@ -11,7 +11,8 @@ use octopii_transfer::{
     ChunkSource, InboxPolicy, Receipt, Transfer, TransferOptions, TransferPlan,
 };
 use octopii_transport::{ClusterAuthority, EndpointOptions};
-use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer, read_file};
+use octopii_vfs::internal::read_file;
+use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 
 const INBOX: &str = "/inbox";
 const MIB: usize = 1 << 20;

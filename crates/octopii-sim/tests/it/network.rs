@@ -198,11 +198,15 @@ fn only_synced_files_survive_a_boot() {
                     let vfs = machine.vfs();
                     let path = std::path::Path::new("/file");
                     if machine.boot() == 0 {
-                        octopii_vfs::write_file_durable(vfs.as_ref(), path, b"durable")?;
+                        octopii_vfs::internal::write_file_durable(vfs.as_ref(), path, b"durable")?;
                         let file = vfs.open(path, octopii_vfs::OpenMode::ReadWrite)?;
                         file.write_all_at(&[1; 2000], 512)?;
                     }
-                    seen.borrow_mut().push(octopii_vfs::read_file(vfs.as_ref(), path, 10_000)?);
+                    seen.borrow_mut().push(octopii_vfs::internal::read_file(
+                        vfs.as_ref(),
+                        path,
+                        10_000,
+                    )?);
                     std::future::pending().await
                 }
             });
@@ -232,7 +236,7 @@ fn power_cut_during_a_write() {
                     loop {
                         // This call fails when the power is cut. The scenario must not treat that
                         // as a failure of the software.
-                        octopii_vfs::write_file_durable(
+                        octopii_vfs::internal::write_file_durable(
                             vfs.as_ref(),
                             std::path::Path::new("/file"),
                             &[7; 3000],
@@ -247,9 +251,12 @@ fn power_cut_during_a_write() {
                 scenario.boot("a");
                 assert!(scenario.is_up("a"));
                 let vfs = scenario.disk("a").vfs();
-                let whole =
-                    octopii_vfs::read_file(vfs.as_ref(), std::path::Path::new("/file"), 10_000)
-                        .unwrap();
+                let whole = octopii_vfs::internal::read_file(
+                    vfs.as_ref(),
+                    std::path::Path::new("/file"),
+                    10_000,
+                )
+                .unwrap();
                 assert_eq!(whole, [7; 3000]);
                 vfs.read_dir(std::path::Path::new("/")).unwrap().len()
             })

@@ -7,7 +7,8 @@ use std::time::Duration;
 use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario};
 use octopii_transfer::{Transfer, TransferOptions, TransferPlan, TreeInbox};
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Identity};
-use octopii_vfs::{OpenMode, create_dir_all_durable};
+use octopii_vfs::OpenMode;
+use octopii_vfs::internal::create_dir_all_durable;
 
 const PORT: u16 = 7000;
 const SIZE: usize = (1 << 20) + 1;

@@ -9,7 +9,8 @@ use octopii_transfer::{
     EntryOutcome, Transfer, TransferError, TransferOptions, TransferPlan, TreeInbox, TreeReport,
 };
 use octopii_transport::{ClusterAuthority, EndpointOptions};
-use octopii_vfs::{EntryKind, OpenMode, RealVfs, Vfs, VfsDir, read_file};
+use octopii_vfs::internal::read_file;
+use octopii_vfs::{EntryKind, OpenMode, RealVfs, Vfs, VfsDir};
 
 const INBOX: &str = "/inbox";
 

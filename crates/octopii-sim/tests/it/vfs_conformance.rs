@@ -6,11 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_testkit::SimDisk;
+use octopii_vfs::internal::{create_dir_all_durable, read_file, write_file_durable};
 use octopii_vfs::sim::Survivors;
-use octopii_vfs::{
-    OpenMode, RealVfs, Timestamp, Vfs, create_dir_all_durable, create_file_durable, read_file,
-    write_file_durable,
-};
+use octopii_vfs::{OpenMode, RealVfs, Timestamp, Vfs, create_file_durable};
 
 /// Runs `script` in an empty directory of each file system and compares the results line by line.
 fn compare(script: impl Fn(&dyn Vfs, &Path) -> Vec<String>) {

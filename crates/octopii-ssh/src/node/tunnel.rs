@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii::OctopiiNode;
-use octopii::internal::DatagramPath;
 use octopii::internal::pipe::Pipe;
-use octopii::network::Tunnels;
+use octopii::internal::{DatagramPath, Tunnels};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 

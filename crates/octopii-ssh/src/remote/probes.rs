@@ -4,8 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use octopii::internal::UdpProbe;
-use octopii::network::Tunnels;
+use octopii::internal::{Tunnels, UdpProbe};
 use tokio::sync::mpsc;
 
 use crate::machine::Machine;

@@ -6,8 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use octopii::identity::Identity;
-use octopii::internal::{CopyLinks, direct};
-use octopii::network::Tunnels;
+use octopii::internal::{CopyLinks, Tunnels, direct};
 use octopii::{NodeBuilder, OctopiiNode};
 use tokio::time::Instant;
 

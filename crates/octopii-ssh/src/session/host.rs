@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use octopii::network::Tunnels;
+use octopii::internal::Tunnels;
 use octopii::{NodeId, OctopiiNode};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};

@@ -16,7 +16,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use octopii_vfs::{Attributes, RealVfs, Vfs, read_file};
+use octopii_vfs::internal::read_file;
+use octopii_vfs::{Attributes, RealVfs, Vfs};
 
 use super::protocol::{GreetingMessage, MAX_MARKS};
 use crate::{Digest, Exclude, FailureCode, TransferError, TransferPlan, display_path};

@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use gix_glob::Pattern;
-use octopii_vfs::{ChangedDirs, DirHandle, EntryKind};
+use octopii_vfs::internal::ChangedDirs;
+use octopii_vfs::{DirHandle, EntryKind};
 
 use self::rules::{ReceiveRules, RuleEffect};
 pub use self::selection::Depth;
@@ -79,6 +80,7 @@ impl Exclude {
     /// directory is sent if it contains something that is not excluded. It is never removed.
     ///
     /// `add("*")`, `search("*/")` and `add("!*.jpg")` select the pictures in all directories.
+    #[doc(hidden)]
     pub fn search(&mut self, pattern: &str) {
         self.add(&format!("{SEARCH}{pattern}"));
     }
@@ -100,12 +102,14 @@ impl Exclude {
 
     /// Returns the paths of [`select`](Self::select) and the directories above them, in order.
     /// `None` means all.
+    #[doc(hidden)]
     pub fn selected(&self) -> Option<impl Iterator<Item = (&Path, Depth)>> {
         self.selection.as_ref().map(|selection| selection.iter())
     }
 
     /// Returns the patterns for the entries that a receiver must not remove. Fails if they are too
     /// long.
+    #[doc(hidden)]
     pub fn protected(&self) -> Result<Self, TransferError> {
         let Some(selection) = &self.selection else { return Ok(self.clone()) };
         let mut protected = Self::default();
@@ -137,6 +141,7 @@ impl Exclude {
     }
 
     /// Returns the patterns, one per line, without comments.
+    #[doc(hidden)]
     pub fn as_text(&self) -> &str {
         &self.text
     }

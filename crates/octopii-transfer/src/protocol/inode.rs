@@ -75,7 +75,7 @@ fn cost((name, value): &(std::ffi::OsString, Vec<u8>)) -> usize {
 
 /// Returns whether an extended attribute has a meaning on another file system.
 pub(crate) fn is_portable(name: &OsStr) -> bool {
-    let is_local = name.as_bytes().starts_with(b"system.") || name == octopii_vfs::NOTE;
+    let is_local = name.as_bytes().starts_with(b"system.") || name == octopii_vfs::internal::NOTE;
     !is_local || ACLS.iter().any(|acl| name == *acl)
 }
 

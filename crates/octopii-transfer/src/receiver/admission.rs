@@ -4,7 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_transport::{Backoff, Connection, Right};
+use octopii_transport::internal::Backoff;
+use octopii_transport::{Connection, Right};
 use tokio::time::{sleep, timeout};
 
 use crate::protocol::{Acceptance, OfferBody};

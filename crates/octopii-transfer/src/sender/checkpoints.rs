@@ -291,11 +291,11 @@ mod tests {
         let first = of(dir.path(), &version(5));
         first.note(CHECKPOINT, HashState([1; 32]));
         let path = dir.path().join(RealVfs.read_dir(dir.path()).unwrap().remove(0).name);
-        let good = octopii_vfs::read_file(&RealVfs, &path, 1000).unwrap();
+        let good = octopii_vfs::internal::read_file(&RealVfs, &path, 1000).unwrap();
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 0x10;
-            octopii_vfs::write_file_durable(&RealVfs, &path, &bad).unwrap();
+            octopii_vfs::internal::write_file_durable(&RealVfs, &path, &bad).unwrap();
             let found = of(dir.path(), &version(5));
             assert!(found.key != first.key || found.at(CHECKPOINT).is_none(), "byte {at}");
         }

@@ -9,10 +9,11 @@ use octopii_vfs::{DirHandle, FileKind, Vfs};
 use tokio::io::AsyncRead;
 
 use crate::directory::sender::source_dir::SourceDir;
+use crate::internal::SharedDir;
 use crate::plan::copy_links::CopyLinks;
 use crate::sender::block_source::{ByteStream, SendSource, StreamEnd};
 use crate::shared::SharedServiceState;
-use crate::{ChunkSource, SharedDir, TransferError};
+use crate::{ChunkSource, TransferError};
 
 /// Content to send. Text and paths name a file or a directory. Bytes are sent from memory.
 pub struct Source(SourceKind);

@@ -8,8 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use octopii_testkit::{eventually, simulated};
+use octopii_transfer::internal::SharedDir;
 use octopii_transfer::{
-    ChunkSource, FailureReason, SharedDir, Topology, TransferError, TransferPlan, TreeLimits,
+    ChunkSource, FailureReason, Topology, TransferError, TransferPlan, TreeLimits,
 };
 use octopii_vfs::{DirHandle, FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 

@@ -231,7 +231,7 @@ async fn existing_link_is_not_followed() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
     let victim = b.source("victim", b"precious");
-    octopii_vfs::create_dir_all_durable(&octopii_vfs::RealVfs, &b.inbox()).unwrap();
+    octopii_vfs::internal::create_dir_all_durable(&octopii_vfs::RealVfs, &b.inbox()).unwrap();
     std::os::unix::fs::symlink(&victim, b.inbox().join("f")).unwrap();
     let options = plan_for("file").with(|it| it.set_name(Some("f".into())));
     a.transfer.send(b.addr(), &ChunkSource::Memory("new".into()), options).await.unwrap();

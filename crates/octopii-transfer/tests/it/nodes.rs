@@ -104,7 +104,7 @@ impl Node {
 
     pub(crate) fn source(&self, name: &str, content: &[u8]) -> PathBuf {
         let path = self.dir.path().join(name);
-        octopii_vfs::write_file_durable(&RealVfs, &path, content).unwrap();
+        octopii_vfs::internal::write_file_durable(&RealVfs, &path, content).unwrap();
         path
     }
 }
@@ -239,7 +239,7 @@ pub(crate) fn names(dir: &Path) -> Vec<String> {
 }
 
 pub(crate) fn read(path: &Path) -> Vec<u8> {
-    octopii_vfs::read_file(&RealVfs, path, 1 << 30).unwrap()
+    octopii_vfs::internal::read_file(&RealVfs, path, 1 << 30).unwrap()
 }
 
 /// Hashes with another implementation than the crate's, which is also faster on old processors.

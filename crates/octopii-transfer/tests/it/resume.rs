@@ -587,7 +587,7 @@ async fn partial_files_expire_in_every_directory() {
     let last = b.dir.path().join("last");
     RealVfs.create_dir_all(&last).unwrap();
     let left = last.join(format!(".octopii-{:032x}.part", 7));
-    octopii_vfs::write_file_durable(&RealVfs, &left, b"of a crashed process").unwrap();
+    octopii_vfs::internal::write_file_durable(&RealVfs, &left, b"of a crashed process").unwrap();
     let many = (0..1100).map(|n| b.dir.path().join(n.to_string())).chain([last.clone()]);
     b.transfer.receive("many", Many(many.collect()));
     eventually("the sweep of the last directory", async || names(&last).is_empty()).await;

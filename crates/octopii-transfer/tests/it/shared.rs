@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_testkit::simulated;
+use octopii_transfer::internal::SharedDir;
 use octopii_transfer::{
     ChunkSource, Destination, Digest, Existing, Offer, ReceivePolicy, ReceivedChunk, Refusal,
-    SharedDir, SourceError, TransferError,
+    SourceError, TransferError,
 };
 use octopii_vfs::{DirHandle, RealVfs, Vfs, VfsLayer};
 

@@ -43,7 +43,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 
 use octopii_transfer::{ReceivedTree, TransferError, TreeInbox, TreeReport};
-use octopii_vfs::{LockGuard, RealVfs, Vfs, staging_name};
+use octopii_vfs::internal::staging_name;
+use octopii_vfs::{LockGuard, RealVfs, Vfs};
 
 use crate::nodes::Node;
 use crate::sending::{Sending, tree_plan};

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::LinkLoad;
+use crate::internal::LinkLoad;
 
 /// A stream moves only if at least this number of bytes is left. A handshake costs about as much as
 /// 1 MiB saves.

@@ -22,8 +22,9 @@ use crate::connection::slots::StreamClass;
 use crate::connection::stream::backlog::{BacklogChannels, PIECE, SendBacklog};
 use crate::connection::stream::quic_send::QuicSend;
 use crate::connection::stream::{BulkDiverter, lost};
+use crate::internal::Backoff;
 use crate::work_class::WorkClass;
-use crate::{Backoff, Connection, StreamError, congestion};
+use crate::{Connection, StreamError, congestion};
 
 /// Time for which no stream of a connection dials after a failure. Running detours continue.
 const PAUSE: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));

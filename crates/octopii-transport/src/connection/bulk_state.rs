@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::connection::stream::detours::DetourRegistry;
-use crate::{Backoff, LinkLoad};
+use crate::internal::{Backoff, LinkLoad};
 
 /// Time after the latest report of a bulk connection at which the load of QUIC counts again.
 const LOAD_LASTS: Duration = Duration::from_millis(500);

@@ -89,6 +89,7 @@ impl Endpoint {
     /// is still open.
     ///
     /// Cheaper than `connect`, for frequent callers that detect a lost connection themselves.
+    #[doc(hidden)]
     pub fn cached_connection(&self, address: &Address) -> Option<Connection> {
         match address.host() {
             Some(host) => self.shared.names.cached(host),

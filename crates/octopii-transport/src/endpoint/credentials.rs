@@ -9,10 +9,11 @@ use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig};
 use crate::congestion::EndpointSignals;
 use crate::connection::credit::shared_send_window;
 use crate::identity::tls;
+use crate::internal::Tunnels;
 use crate::join::JoinServer;
 use crate::socket::jumbo::PeerDistance;
 use crate::socket::tunnels::{DatagramPath, MOVABLE_MTU, PathSwitch};
-use crate::{EndpointOptions, Identity, IdentityError, Profile, Tunnels, congestion};
+use crate::{EndpointOptions, Identity, IdentityError, Profile, congestion};
 
 /// Precision of MTU discovery in a tunnel, in bytes, and the pause between two searches.
 const DISCOVERY_STEP: u16 = 50;

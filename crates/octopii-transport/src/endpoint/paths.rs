@@ -14,8 +14,9 @@ use tokio::time::{sleep, timeout};
 use super::dial::DialledConnection;
 use super::shared::EndpointShared;
 use crate::connection::stream::lost;
+use crate::internal::Backoff;
 use crate::socket::tunnels::is_carried;
-use crate::{Backoff, Connection, PeerRole, RecvStream, SendStream, StreamError, Transport};
+use crate::{Connection, PeerRole, RecvStream, SendStream, StreamError, Transport};
 
 /// First byte of a stream that echoes one frame of [`PROBE`].
 pub(super) const PROBE_STREAM: u8 = 0xfe;

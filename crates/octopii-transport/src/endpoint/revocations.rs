@@ -53,6 +53,7 @@ impl Endpoint {
     ///
     /// On success, the new revocations are in force and stored. Does nothing if this endpoint does
     /// not trust `authority`.
+    #[doc(hidden)]
     #[compile_once]
     pub async fn sign_again(
         &self,
@@ -81,6 +82,7 @@ impl Endpoint {
     /// [`EndpointOptions::revocation_store`] has stored them.
     ///
     /// [`EndpointOptions::revocation_store`]: crate::EndpointOptions::revocation_store
+    #[doc(hidden)]
     pub fn durable_revocations(&self) -> Vec<Revocation> {
         let mut revocations = self.revocations();
         let stored = self.shared.stored_subjects.lock();

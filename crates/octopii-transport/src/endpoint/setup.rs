@@ -23,13 +23,14 @@ use super::{CloseOnDrop, Endpoint};
 use crate::bulk::BulkShared;
 use crate::identity::revocation::{RevocationList, TrustedAuthorities};
 use crate::identity::tls;
+use crate::internal::Tunnels;
 use crate::join::JoinServer;
 use crate::pool::ConnectionPool;
 use crate::pool::names::HostCache;
 use crate::socket::batch::BatchingRuntime;
 use crate::socket::closed_ports::ClosedPorts;
 use crate::socket::{self, SocketAdapter};
-use crate::{BindError, EndpointOptions, Executor, Identity, Monitor, Tunnels};
+use crate::{BindError, EndpointOptions, Executor, Identity, Monitor};
 
 impl Endpoint {
     /// Binds the port and starts to accept connections. Can be called from any thread. All tasks
@@ -44,6 +45,7 @@ impl Endpoint {
 
     /// Binds the port like [`bind`](Self::bind). The endpoint reaches the peers in `tunnels`
     /// through them.
+    #[doc(hidden)]
     pub fn bind_with_tunnels(
         executor: &Executor,
         identity: &Identity,

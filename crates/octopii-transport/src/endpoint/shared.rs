@@ -18,6 +18,7 @@ use crate::bulk::BulkShared;
 use crate::connection::goaway;
 use crate::endpoint::connections::ConnectionTable;
 use crate::endpoint::port::UdpPort;
+use crate::internal::Tunnels;
 use crate::join::JoinServer;
 use crate::pool::ConnectionPool;
 use crate::pool::names::HostCache;
@@ -25,7 +26,7 @@ use crate::socket::closed_ports::ClosedPorts;
 use crate::socket::jumbo;
 use crate::{
     Address, ClusterId, Connection, EndpointOptions, Executor, Monitor, NodeId, RevocationSubject,
-    Transport, Tunnels,
+    Transport,
 };
 
 /// State shared by the tasks of an endpoint.

@@ -23,13 +23,14 @@ use tokio::time::{sleep, timeout};
 
 use crate::bulk::{self, BulkShared};
 use crate::connection::TcpTunnel;
+use crate::internal::Tunnels;
 use crate::socket::canonical;
 use crate::socket::descriptors::DescriptorPermit;
 use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
 use crate::socket::pipe::Pipe;
 use crate::socket::tcp::{LINGER, TunnelStream};
 use crate::socket::tunnels::carried_address;
-use crate::{Connection, Executor, Limits, Monitor, Transport, Tunnels};
+use crate::{Connection, Executor, Limits, Monitor, Transport};
 
 /// Bytes that a peer can send before it is verified. Each datagram counts as at least the first one
 /// of a handshake.

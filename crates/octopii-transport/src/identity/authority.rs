@@ -75,6 +75,7 @@ impl ClusterAuthority {
     /// This is for keys that are sent over a trusted channel, such as ssh, and exist only as long
     /// as their process. [`to_pem`](Self::to_pem) does not store the setting, and a
     /// [`successor`](Self::successor) does not inherit it.
+    #[doc(hidden)]
     pub fn ignoring_clocks(self) -> Self {
         Self { ignores_clocks: true, ..self }
     }

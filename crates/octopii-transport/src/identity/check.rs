@@ -23,6 +23,7 @@ impl Identity {
 
     /// Like [`check`](Self::check), for an endpoint that only dials. It does not need the usage
     /// `serverAuth`.
+    #[doc(hidden)]
     pub fn check_as_client(&self) -> Result<(), IdentityError> {
         self.check_usage(KeyUsage::client_auth(), "clientAuth")?;
         let provider = super::key::ring_provider();

@@ -77,6 +77,7 @@ impl NodeKey {
 
     /// Signs a request to certify this key for the existing node `peer`.
     /// [`ClusterAuthority::renew`](crate::ClusterAuthority::renew) verifies the signature.
+    #[doc(hidden)]
     pub fn renewal_proof(&self, peer: &PeerIdentity) -> Result<[u8; 64], IdentityError> {
         self.sign(&renewal(peer, &self.public()))
     }

@@ -227,6 +227,7 @@ impl Rights {
 
     /// Fails unless one prefix covers all keys from `start` to the exclusive `end`. `None` extends
     /// the range to the last key.
+    #[doc(hidden)]
     pub fn check_keys(&self, start: &[u8], end: Option<&[u8]>) -> Result<(), Denied> {
         let is_covered = self.prefixes().iter().any(|prefix| covers_range(prefix, start, end));
         self.require(self.has_all_keys() || is_covered, "these keys")

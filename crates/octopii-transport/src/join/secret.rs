@@ -44,6 +44,7 @@ impl JoinSecret {
 
 impl TokenVerifier {
     /// Returns a short form for display: the first 16 hexadecimal digits.
+    #[doc(hidden)]
     pub fn short(&self) -> String {
         self.to_string()[..16].to_owned()
     }

@@ -119,6 +119,7 @@ impl Ticket {
     }
 
     /// Returns whether `text` is meant as a ticket, even if it contains a mistake.
+    #[doc(hidden)]
     pub fn resembles(text: &str) -> bool {
         let text = text.trim().as_bytes();
         text.len() >= 24

@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::client::{AuthorityPin, Invitation, JoinError, request_certificate};
 use super::ticket::Ticket;
-use crate::{Backoff, Executor, Identity, IssuedCertificate, NodeKey, Transport};
+use crate::internal::Backoff;
+use crate::{Executor, Identity, IssuedCertificate, NodeKey, Transport};
 
 /// Pauses between the requests to a busy issuer.
 const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));

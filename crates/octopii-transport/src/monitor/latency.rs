@@ -28,6 +28,7 @@ pub struct Histogram {
 
 impl Histogram {
     /// Adds a duration `times` times.
+    #[doc(hidden)]
     #[inline]
     pub fn record(&mut self, duration: Duration, times: u32) {
         let nanos = duration.as_nanos();

@@ -7,9 +7,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use octopii_testkit::{eventually, loopback, simulated, world};
-use octopii_transport::internal::{DatagramPath, ProbeSize, UdpProbe};
+use octopii_transport::internal::{DatagramPath, ProbeSize, Tunnels, UdpProbe};
 use octopii_transport::{
-    ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Executor, StreamKind, Tunnels,
+    ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Executor, StreamKind,
 };
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};

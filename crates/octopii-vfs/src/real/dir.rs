@@ -22,10 +22,11 @@ use super::file::{RealFile, set_attributes_of};
 use super::inode::status_of;
 use super::system::{CAUTIOUS, DirAccess, LookupScope, MountId, system};
 use crate::dir::UNFINISHED_DIR_MODE;
+use crate::internal::NOTE;
 use crate::real::system::inodes;
 use crate::{
-    Attributes, EntryKind, FileHandle, LockGuard, NOTE, Names, OpenMode, SpecialFile, Status,
-    Timestamp, VfsDir, VfsInode,
+    Attributes, EntryKind, FileHandle, LockGuard, Names, OpenMode, SpecialFile, Status, Timestamp,
+    VfsDir, VfsInode,
 };
 
 /// An open directory on the operating system's file system.

@@ -4,7 +4,8 @@ use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-use octopii_vfs::{RealVfs, decode_text, describe_content, read_file};
+use octopii_vfs::RealVfs;
+use octopii_vfs::internal::{decode_text, describe_content, read_file};
 
 fn read_pipe(content: &[u8], limit: u64) -> io::Result<Vec<u8>> {
     let (reader, mut writer) = io::pipe()?;

@@ -2,7 +2,8 @@
 
 use std::io::ErrorKind;
 
-use octopii_vfs::{OpenMode, RealVfs, Vfs, create_dir_all_durable, read_file, write_file_durable};
+use octopii_vfs::internal::{create_dir_all_durable, read_file, write_file_durable};
+use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
 #[test]
 fn a_file_is_replaced_as_a_whole_and_leaves_no_temporary_one() {

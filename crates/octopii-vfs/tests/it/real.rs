@@ -29,8 +29,9 @@ fn unwritten_ranges_read_as_zeroes() {
 fn secrets_must_be_private() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("key");
-    octopii_vfs::write_file_durable(&RealVfs, &path, b"secret").unwrap();
-    let read = || octopii_vfs::read_private_file(&RealVfs, &path, 100).map_err(|e| e.kind());
+    octopii_vfs::internal::write_file_durable(&RealVfs, &path, b"secret").unwrap();
+    let read =
+        || octopii_vfs::internal::read_private_file(&RealVfs, &path, 100).map_err(|e| e.kind());
     assert_eq!(read().unwrap(), b"secret");
     for mode in [0o644, 0o660, 0o602, 0o601] {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
@@ -44,8 +45,9 @@ fn secrets_must_be_private() {
 fn secret_of_another_user_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("key");
-    octopii_vfs::write_file_durable(&RealVfs, &path, b"secret").unwrap();
-    let read = || octopii_vfs::read_private_file(&RealVfs, &path, 100).map_err(|e| e.kind());
+    octopii_vfs::internal::write_file_durable(&RealVfs, &path, b"secret").unwrap();
+    let read =
+        || octopii_vfs::internal::read_private_file(&RealVfs, &path, 100).map_err(|e| e.kind());
     assert_eq!(read().unwrap(), b"secret");
     std::os::unix::fs::chown(&path, Some(54_321), None).unwrap();
     assert_eq!(read(), Err(ErrorKind::PermissionDenied));
@@ -167,9 +169,9 @@ fn rename_replaces_only_on_request() {
         RealVfs.open(path, OpenMode::CreateNew).unwrap().write_all_at(content, 0).unwrap();
     }
     assert_eq!(RealVfs.rename_no_replace(&a, &b).unwrap_err().kind(), ErrorKind::AlreadyExists);
-    assert_eq!(octopii_vfs::read_file(&RealVfs, &b, 9).unwrap(), b"b");
+    assert_eq!(octopii_vfs::internal::read_file(&RealVfs, &b, 9).unwrap(), b"b");
     RealVfs.rename(&a, &b).unwrap();
-    assert_eq!(octopii_vfs::read_file(&RealVfs, &b, 9).unwrap(), b"a");
+    assert_eq!(octopii_vfs::internal::read_file(&RealVfs, &b, 9).unwrap(), b"a");
     RealVfs.rename_no_replace(&b, &a).unwrap();
     RealVfs.sync_dir(dir.path()).unwrap();
     assert_eq!(RealVfs.metadata(&b).unwrap_err().kind(), ErrorKind::NotFound);
@@ -361,14 +363,14 @@ fn layer_forwards_methods_it_does_not_override() {
     let mut read = [0; 10];
     file.read_exact_at(&mut read, 0).unwrap();
     assert_eq!(&read, b"otherother");
-    assert_eq!(octopii_vfs::read_file(&RealVfs, &a, 99).unwrap(), b"1234567890");
+    assert_eq!(octopii_vfs::internal::read_file(&RealVfs, &a, 99).unwrap(), b"1234567890");
     let real = RealVfs.open(&a, OpenMode::Read).unwrap();
     assert_eq!(file.version().unwrap(), real.version().unwrap());
     assert_eq!((file.len().unwrap(), file.modified().unwrap()), (10, real.modified().unwrap()));
     assert_eq!(file.allocated_bytes().unwrap(), real.allocated_bytes().unwrap());
     file.punch_hole(2, 3).unwrap();
     file.set_attributes(0o640, None).unwrap();
-    assert_eq!(octopii_vfs::read_file(&RealVfs, &a, 99).unwrap(), b"12\x00\x00\x0067890");
+    assert_eq!(octopii_vfs::internal::read_file(&RealVfs, &a, 99).unwrap(), b"12\x00\x00\x0067890");
     assert_eq!(std::fs::metadata(&a).unwrap().permissions().mode() & 0o777, 0o640);
     file.set_len(1 << 20).unwrap();
     assert_eq!(file.next_data_range(0).unwrap(), real.next_data_range(0).unwrap());

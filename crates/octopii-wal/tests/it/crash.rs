@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use octopii_vfs::sim::{Moment, Operation, Rng, SimDisk as Disk, Survivors};
-use octopii_wal::{Committer, Durability, OpenError, Options, Topic, WriteAheadLog, inspect};
+use octopii_wal::internal::inspect;
+use octopii_wal::{Committer, Durability, OpenError, Options, Topic, WriteAheadLog};
 
 use crate::model::{self, Script};
 use crate::salvage;

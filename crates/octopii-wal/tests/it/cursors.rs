@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 
 use octopii_vfs::sim::{Fault, Rng, SimDisk as Disk, Survivors};
-use octopii_wal::{Cursor, Durability, Error, Options, Topic, WriteAheadLog, inspect};
+use octopii_wal::internal::inspect;
+use octopii_wal::{Cursor, Durability, Error, Options, Topic, WriteAheadLog};
 
 use crate::crash::options;
 

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use octopii_vfs::sim::{Fault, SimDisk as Disk};
-use octopii_wal::{Error, OpenError, Tail, WriteAheadLog, inspect};
+use octopii_wal::internal::inspect;
+use octopii_wal::{Error, OpenError, Tail, WriteAheadLog};
 
 use crate::crash::options;
 use crate::model::{self, Model};

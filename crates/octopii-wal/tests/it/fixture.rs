@@ -10,7 +10,8 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use octopii_vfs::sim::SimDisk as Disk;
-use octopii_wal::vfs::{RealVfs, read_file, write_file_durable};
+use octopii_wal::vfs::RealVfs;
+use octopii_wal::vfs::internal::{read_file, write_file_durable};
 use octopii_wal::{Committer, DumpItem, DumpedChange, Options, WriteAheadLog, dump, verify};
 
 const EXPECTED: &str = "expected.txt";

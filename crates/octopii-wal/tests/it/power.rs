@@ -4,7 +4,9 @@
 //! their own mount namespace, so that nothing stays mounted if a test is killed.
 
 use octopii_vfs::sim::Rng;
-use octopii_wal::{WriteAheadLog, inspect, vfs::RealVfs};
+use octopii_wal::WriteAheadLog;
+use octopii_wal::internal::inspect;
+use octopii_wal::vfs::RealVfs;
 
 use crate::image::{Image, assert_that_cuts_forget};
 use crate::strace::{self, Fault};

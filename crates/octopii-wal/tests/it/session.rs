@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use octopii_vfs::sim::SimDisk as Disk;
-use octopii_wal::{
-    Cursor, Durability, Error, Inspection, OpenError, Options, Ticket, Topic, WriteAheadLog,
-};
+use octopii_wal::internal::Inspection;
+use octopii_wal::{Cursor, Durability, Error, OpenError, Options, Ticket, Topic, WriteAheadLog};
 
 use crate::model::{self, Action, CURSORS, Change, Model, ScriptStep, TOPICS};
 use crate::seeds;

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_vfs::sim::SimDisk as Disk;
+use octopii_wal::internal::inspect;
 use octopii_wal::vfs::{OpenMode, Vfs};
 use octopii_wal::{
     Damage, DumpItem, DumpedChange, DumpedRecord, OpenError, Options, Tail, WriteAheadLog, dump,
-    inspect, verify,
+    verify,
 };
 
 use crate::crash::options;

@@ -7,7 +7,8 @@ use std::time::Duration;
 use octopii_transport::{
     Executor, Identity, JoinError, JoinRefusal, JoinToken, NodeKey, PeerRole, Transport,
 };
-use octopii_vfs::{LockGuard, Vfs, create_dir_all_durable, write_file_durable};
+use octopii_vfs::internal::{create_dir_all_durable, write_file_durable};
+use octopii_vfs::{LockGuard, Vfs};
 
 use crate::certificates::{now, seconds};
 use crate::data_dir::identity_files::{read_identity, read_secret, write_identity};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use octopii_macros::compile_once;
-use octopii_raft::BackupVerifier;
+use octopii_raft::internal::BackupVerifier;
 use octopii_rpc::{Code, Status};
 use serde_bytes::ByteBuf;
 

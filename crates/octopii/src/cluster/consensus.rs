@@ -131,6 +131,7 @@ impl OctopiiNode {
     /// If the membership lists this node at an address where it does not listen, returns that
     /// address. No member can reach the node in this case. Restart the node with the returned
     /// address as [`Config::bind`](crate::Config::bind).
+    #[doc(hidden)]
     pub fn unreachable_member_address(&self) -> Option<Address> {
         let advertised = self.parts.advertised.as_ref();
         unreachable_member_address(self.parts.consensus.as_ref()?, self.local_addr(), advertised)

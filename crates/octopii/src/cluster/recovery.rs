@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use octopii_raft::Survivor;
-use octopii_raft::internal::{cancel_repair, surviving_releases};
+use octopii_raft::internal::{Survivor, cancel_repair, surviving_releases};
 use octopii_transport::{Address, Identity, NodeId};
 use octopii_vfs::{LockGuard, RealVfs, Vfs};
 use octopii_wal::{Options, WriteAheadLog};
@@ -134,6 +133,7 @@ impl Recovery {
     }
 
     /// Returns the end of its log, and the members of its cluster.
+    #[doc(hidden)]
     pub fn survivor(&self) -> &Survivor {
         &self.survivor
     }

@@ -10,7 +10,8 @@ use octopii_raft::internal::{
 use octopii_raft::{SnapshotError, stage_backup};
 use octopii_rpc::{Bincode, Codec};
 use octopii_transport::NodeId;
-use octopii_vfs::{RealVfs, Vfs, create_dir_all_durable};
+use octopii_vfs::internal::create_dir_all_durable;
+use octopii_vfs::{RealVfs, Vfs};
 use octopii_wal::OpenError;
 
 use super::backup_file::{FrameError, FrameKind, FrameReader, MAGIC};

@@ -70,7 +70,8 @@ pub fn load_file_alone(path: &Path) -> Result<Config, ConfigError> {
 
 fn read(path: &Path) -> Result<String, ConfigError> {
     let unreadable = |reason| ConfigError::Read { path: path.to_owned(), reason };
-    let text = octopii_vfs::read_file(&RealVfs, path, MAX_FILE).and_then(octopii_vfs::decode_text);
+    let text = octopii_vfs::internal::read_file(&RealVfs, path, MAX_FILE)
+        .and_then(octopii_vfs::internal::decode_text);
     let text = text.map_err(|e| unreadable(e.to_string()))?;
     if DeTable::parse(&text).is_ok_and(|table| table.get_ref().is_empty()) {
         let reason = "it is empty, or has only comments: write the settings into it, or start \

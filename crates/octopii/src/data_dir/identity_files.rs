@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use octopii_transport::{ClusterAuthority, Identity, IdentityError, PeerRole};
-use octopii_vfs::{FileHandle, FileKind, OpenMode, Vfs, describe_content, write_file_durable};
+use octopii_vfs::internal::{describe_content, write_file_durable};
+use octopii_vfs::{FileHandle, FileKind, OpenMode, Vfs};
 
 use crate::config::ExternalIdentity;
 use crate::error::{DataDirError, io_error};
@@ -180,7 +181,7 @@ fn require(
 
 fn open_text(vfs: &dyn Vfs, path: &Path) -> io::Result<Option<(String, FileHandle)>> {
     match vfs.open(path, OpenMode::Read) {
-        Ok(file) => Ok(Some((octopii_vfs::read_text(&*file, MAX_FILE)?, file))),
+        Ok(file) => Ok(Some((octopii_vfs::internal::read_text(&*file, MAX_FILE)?, file))),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e),
     }

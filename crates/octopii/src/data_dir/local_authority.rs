@@ -4,7 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use octopii_transport::{ClusterAuthority, IdentityError, NodeKey};
-use octopii_vfs::{Vfs, create_dir_all_durable, write_file_durable};
+use octopii_vfs::Vfs;
+use octopii_vfs::internal::{create_dir_all_durable, write_file_durable};
 
 use crate::data_dir::identity_files::{PemParser, read_key};
 use crate::error::{DataDirError, io_error};

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use octopii_transport::Identity;
-use octopii_vfs::{Vfs, create_dir_all_durable, write_file_durable};
+use octopii_vfs::Vfs;
+use octopii_vfs::internal::{create_dir_all_durable, write_file_durable};
 
 use crate::data_dir::local_authority::state_dir;
 

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use octopii_transport::{Address, Identity, NodeId};
-use octopii_vfs::{Vfs, write_file_durable};
+use octopii_vfs::Vfs;
+use octopii_vfs::internal::write_file_durable;
 use serde::{Deserialize, Serialize};
 
 use crate::Config;

@@ -41,7 +41,7 @@ pub fn decode_fetch_message(bytes: &[u8]) -> bool {
 
 /// Returns a valid message of each kind.
 pub fn fetch_messages() -> Vec<Vec<u8>> {
-    let mut dirs = octopii_vfs::ChangedDirs::default();
+    let mut dirs = octopii_vfs::internal::ChangedDirs::default();
     dirs.add("a/b".as_ref());
     dirs.add_all_below("c".as_ref());
     let (path, exclude) = ("logs/old".to_owned(), "*.tmp\n!/a/**/[b-d]\n".to_owned());

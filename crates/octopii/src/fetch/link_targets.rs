@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use octopii_transfer::Exclude;
 use octopii_transfer::internal::{CopyLinks, FollowedLinks};
-use octopii_vfs::{Attributes, ChangedDirs, EntryKind, RealVfs, Vfs};
+use octopii_vfs::internal::ChangedDirs;
+use octopii_vfs::{Attributes, EntryKind, RealVfs, Vfs};
 use tokio::time::Instant;
 
 /// Minimum pause between two scans.

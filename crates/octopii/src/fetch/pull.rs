@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{Depth, Exclude, TransferId, TransferPlan};
-use octopii_vfs::ChangedDirs;
+use octopii_vfs::internal::ChangedDirs;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 

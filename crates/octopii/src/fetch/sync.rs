@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use octopii_transfer::{FailureReason, TreeReport};
-use octopii_transport::{Backoff, Executor};
-use octopii_vfs::ChangedDirs;
+use octopii_transport::Executor;
+use octopii_transport::internal::Backoff;
+use octopii_vfs::internal::ChangedDirs;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};

@@ -10,8 +10,9 @@ use futures_util::FutureExt;
 use octopii_rpc::{Code, Responses, Status};
 use octopii_transfer::internal::{Retry, StoredFiles};
 use octopii_transfer::{Existing, TransferError, TreeReport};
-use octopii_transport::{Address, Backoff};
-use octopii_vfs::ChangedDirs;
+use octopii_transport::Address;
+use octopii_transport::internal::Backoff;
+use octopii_vfs::internal::ChangedDirs;
 
 use super::error::FetchError;
 use super::message::Requested;

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use octopii_transfer::Exclude;
 use octopii_transfer::internal::CopyLinks;
-use octopii_transport::{Backoff, Executor};
-use octopii_vfs::internal::{Mount, MountHistory};
-use octopii_vfs::{ChangedDirs, DirWatcher, RealVfs, Vfs};
+use octopii_transport::Executor;
+use octopii_transport::internal::Backoff;
+use octopii_vfs::internal::{ChangedDirs, DirWatcher, Mount, MountHistory};
+use octopii_vfs::{RealVfs, Vfs};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};

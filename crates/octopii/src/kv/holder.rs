@@ -44,6 +44,7 @@ impl OctopiiNode {
     ///
     /// The node answers from its own state, so a known token also works without a quorum. Before it
     /// returns `None`, it catches up with the cluster, because the token can be new.
+    #[doc(hidden)]
     #[compile_once]
     pub async fn find_http_token(&self, secret: &str) -> Result<Option<HttpToken>, Status> {
         let Ok(consensus) = self.consensus() else { return Ok(None) };
@@ -67,11 +68,12 @@ impl OctopiiNode {
 
     /// Returns a handle that writes to the key-value store on behalf of the holder of a token: with
     /// transactions, and with leases and locks by id. The store refuses a change with a
-    /// [`TokenRefusal`](super::TokenRefusal) if the token is revoked, or does not own a lease.
+    /// `TokenRefusal` if the token is revoked, or does not own a lease.
     /// **The caller must check the expiry, the prefixes and whether the token can write.**
     ///
     /// With an `idempotency_key`, use the handle for one change. For at least five minutes, the
     /// same change with the same token and key returns the first result, at any node.
+    #[doc(hidden)]
     pub fn kv_for_token(&self, token: &HttpToken, idempotency_key: Option<Vec<u8>>) -> Kv {
         Kv {
             store: KvBackend::Node(self.clone()),

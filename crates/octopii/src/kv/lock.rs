@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use octopii_macros::compile_once;
-use octopii_raft::{LockCommand, LockState};
+use octopii_raft::internal::{LockCommand, LockState};
 use octopii_rpc::internal::Cause;
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
@@ -93,6 +93,7 @@ impl Kv {
     ///
     /// After an error or a dropped future, the lease may have the lock: call again, or revoke the
     /// lease.
+    #[doc(hidden)]
     pub async fn lock_by_lease(
         &self,
         name: &str,
@@ -104,6 +105,7 @@ impl Kv {
 
     /// Like [`lock_by_lease`](Self::lock_by_lease), but the wait also stops when `stop` completes.
     /// The lease then leaves the queue. If it has the lock by then, the call returns the token.
+    #[doc(hidden)]
     pub async fn lock_by_lease_until(
         &self,
         name: &str,

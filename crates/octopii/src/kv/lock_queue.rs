@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_macros::compile_once;
-use octopii_raft::{KeyRange, KvChange, KvCommand, LockCommand, LockLease, LockReply, LockState};
+use octopii_raft::internal::{LockCommand, LockLease, LockReply, LockState};
+use octopii_raft::{KeyRange, KvChange, KvCommand};
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
 use tokio::time::Instant;

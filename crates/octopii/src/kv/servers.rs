@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use octopii_rpc::internal::{ServerRegistry, changing_servers};
 use octopii_rpc::{Servers, Status};
-use octopii_transport::{Address, Backoff};
+use octopii_transport::Address;
+use octopii_transport::internal::Backoff;
 use tokio::sync::watch;
 
 use super::KeyRange;

@@ -52,6 +52,7 @@ impl Kv {
 impl OctopiiNode {
     /// Returns the number of watches that this node serves, and the number of watches that it has
     /// refused. Sends no requests.
+    #[doc(hidden)]
     pub fn watch_stats(&self) -> WatchStats {
         self.parts.publisher.as_ref().map(WatchPublisher::stats).unwrap_or_default()
     }

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use octopii_raft::{AnyStateMachine, DiskStateMachine, KvStore, StateMachine};
 use octopii_rpc::Router;
 use octopii_transfer::{ReceivePolicy, ReceivedChunk, Refusal, Transfer, TreePolicy};
-use octopii_transport::{
-    Admission, DatagramSocket, PeerIdentity, Resolve, RevocationStore, Tunnels,
-};
+use octopii_transport::internal::Tunnels;
+use octopii_transport::{Admission, DatagramSocket, PeerIdentity, Resolve, RevocationStore};
 use octopii_vfs::{RealVfs, Vfs};
 
 use crate::Config;
@@ -254,6 +253,7 @@ impl NodeBuilder {
 
     /// Sets the tunnels that replace UDP for individual peers. They can be opened while the node
     /// runs.
+    #[doc(hidden)]
     #[must_use]
     pub fn tunnels(mut self, tunnels: Tunnels) -> Self {
         self.network.tunnels = Some(tunnels);

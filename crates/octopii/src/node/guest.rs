@@ -10,7 +10,8 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
 use octopii_macros::compile_once;
-use octopii_rpc::{Code, LocalCall, MethodInfo, ResponseStream, Status};
+use octopii_rpc::internal::LocalCall;
+use octopii_rpc::{Code, MethodInfo, ResponseStream, Status};
 use octopii_transfer::{Digest, Offer, ReceivedChunk, Refusal, TransferId};
 use octopii_transport::{NodeId, PeerIdentity, PeerRole};
 
@@ -34,6 +35,7 @@ pub struct Guest {
 impl OctopiiNode {
     /// Returns a guest at `addr` with the role `client` or `operator`. Its node id contains the
     /// lower 48 bits of `id`, and is far above the usual ids of nodes.
+    #[doc(hidden)]
     pub fn guest(&self, id: u64, is_operator: bool, addr: SocketAddr) -> Guest {
         let node_id: NodeId = (1 << 62) | (1 << 50) | (id & ((1 << 48) - 1));
         let role = if is_operator { PeerRole::Operator } else { PeerRole::Client };

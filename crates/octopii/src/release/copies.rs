@@ -9,7 +9,7 @@ use octopii_raft::internal::releases::{Change, Content};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{Digest, display_path};
 use octopii_transport::NodeId;
-use octopii_vfs::create_dir_all_durable;
+use octopii_vfs::internal::create_dir_all_durable;
 use serde::Serialize;
 
 use super::handle::{ReleaseSnapshot, Releases, find};

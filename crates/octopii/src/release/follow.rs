@@ -17,7 +17,8 @@ use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{FollowerProgress, FollowerReport};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{Digest, display_path};
-use octopii_transport::{Backoff, Executor};
+use octopii_transport::Executor;
+use octopii_transport::internal::Backoff;
 use tokio::sync::watch;
 
 use self::follower_client::{FollowerClient, FollowerStatus};

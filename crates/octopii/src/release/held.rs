@@ -17,8 +17,8 @@ use octopii_transport::internal::WorkClass;
 use octopii_vfs::{DirHandle, FileHandle, OpenMode};
 
 use super::handle::find;
-use crate::Guest;
 use crate::fetch::sharing::download::{ContentCheck, Download};
+use crate::internal::Guest;
 use crate::release::local::manifest::{self, ManifestEntry, ManifestEntryKind};
 use crate::release::local::repository::{FILES, MANIFEST, installed};
 use crate::release::replicator::ReleaseReplicator;

@@ -12,7 +12,7 @@ use octopii_raft::internal::releases::{Change, Content, MAX_KEEP, VersionOrigin}
 use octopii_rpc::{Advice, Code, Status};
 use octopii_transfer::TransferPlan;
 use octopii_transfer::internal::CopyLinks;
-use octopii_transport::Backoff;
+use octopii_transport::internal::Backoff;
 use serde::Serialize;
 
 use super::handle::{ReleaseSnapshot, Releases};

@@ -19,7 +19,8 @@ use octopii_raft::internal::releases::{
     Change, Content, MAX_TEXT, ReleaseRecord, VersionRecord, check_name,
 };
 use octopii_rpc::{Code, Status};
-use octopii_transport::{Backoff, Endpoint};
+use octopii_transport::Endpoint;
+use octopii_transport::internal::Backoff;
 use octopii_vfs::Vfs;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -475,7 +476,7 @@ impl ReleaseReplicator {
         let path = self.root.join(name);
         let open = move || {
             // Only the user of the node can read the releases.
-            octopii_vfs::create_dir_all_durable(&*vfs, &root)
+            octopii_vfs::internal::create_dir_all_durable(&*vfs, &root)
                 .map_err(crate::release::local::error::failed(&root))?;
             VersionRepository::create(&vfs, &path)
         };

@@ -11,9 +11,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use octopii_transfer::internal::MissingDisks;
 use octopii_transfer::{Receipt, Source, SourceError, TransferError, TransferPlan, TreeReport};
-use octopii_transport::internal::WorkClass;
-use octopii_transport::{Address, Backoff, ConnectError};
-use octopii_vfs::ChangedDirs;
+use octopii_transport::internal::{Backoff, WorkClass};
+use octopii_transport::{Address, ConnectError};
+use octopii_vfs::internal::ChangedDirs;
 use tokio::sync::mpsc;
 
 use super::send::{distinct, send};

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use octopii::identity::{ClusterAuthority, PeerRole, local_authority};
+use octopii::identity::{ClusterAuthority, PeerRole};
+use octopii::internal::local_authority;
 use octopii::kv::WatchError;
 use octopii::raft::restore;
 use octopii::rpc::Advice;

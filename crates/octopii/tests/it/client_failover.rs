@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii::identity::{
-    ClusterAuthority, PeerRole, RevocationSubject, RevokeRequest, TokenRequest, local_authority,
+    ClusterAuthority, PeerRole, RevocationSubject, RevokeRequest, TokenRequest,
 };
+use octopii::internal::local_authority;
 use octopii::kv::WatchError;
 use octopii::raft::{KvCommand, MembershipChange};
 use octopii::rpc::{Bincode, Codec, Context, Router, ServerOptions};
@@ -421,7 +422,8 @@ async fn client_continues_after_its_session_was_evicted() {
     let command = KvCommand::Delete { key: "other".into() }.encode();
     for clients in Vec::from_iter(0..4100).chunks(100) {
         let proposing = clients.iter().map(|id| {
-            let numbered = octopii_raft::Proposer::new(*id).open().numbered(command.clone());
+            let numbered =
+                octopii_raft::internal::Proposer::new(*id).open().numbered(command.clone());
             client.rpc().call_raw(node.local_addr(), "octopii.propose_numbered", numbered, SOON)
         });
         futures_util::future::try_join_all(proposing).await.unwrap();

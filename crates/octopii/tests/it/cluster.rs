@@ -219,7 +219,7 @@ fn client_address_reaches_every_node() {
         let addresses: Vec<octopii::Address> =
             nodes.iter().map(|node| node.parse().unwrap()).collect();
         assert_eq!(
-            octopii::network::client_bind_address(&addresses),
+            octopii::internal::client_bind_address(&addresses),
             bound.parse().unwrap(),
             "{nodes:?}"
         );
@@ -235,7 +235,7 @@ async fn a_partition_cuts_the_leader_off_until_it_heals() {
     octopii::testing::partition([lonely], cluster.iter());
     let echo = async |from: &OctopiiNode, to: &OctopiiNode| {
         let limit = Duration::from_millis(300);
-        from.peer(to.local_addr()).call::<_, ()>(octopii::rpc::ECHO, &(), limit).await
+        from.peer(to.local_addr()).call::<_, ()>(octopii::internal::ECHO, &(), limit).await
     };
     assert!(echo(lonely, other).await.is_err() && echo(other, lonely).await.is_err());
     eventually("a write of the majority", async || other.kv().put("key", "new").await).await;

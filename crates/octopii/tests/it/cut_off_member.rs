@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use octopii::identity::{PeerRole, Rights, local_authority};
+use octopii::identity::{PeerRole, Rights};
+use octopii::internal::local_authority;
 use octopii::rpc::{Context, ResponseStream, Router, Servers};
 use octopii::testing::{self, Configs};
 use octopii::vfs::RealVfs;

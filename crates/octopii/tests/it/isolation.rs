@@ -45,7 +45,7 @@ fn blocked_application_does_not_stop_calls() {
     });
     let peer = a.peer(b.local_addr());
     let echo = |peer: octopii::Peer| async move {
-        peer.call::<_, ()>(octopii::rpc::ECHO, &(), DEADLINE).await
+        peer.call::<_, ()>(octopii::internal::ECHO, &(), DEADLINE).await
     };
     application.block_on(echo(peer.clone())).unwrap();
 

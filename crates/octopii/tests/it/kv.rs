@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
-use octopii::identity::{PeerRole, local_authority};
+use octopii::identity::PeerRole;
+use octopii::internal::local_authority;
 use octopii::kv::{KeyRange, KvEntry, KvEvent, WatchError};
 use octopii::raft::testing::check_replicated;
 use octopii::raft::{RestoreError, restore};

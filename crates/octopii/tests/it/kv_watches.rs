@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use octopii::identity::{ClusterAuthority, PeerRole, local_authority};
+use octopii::identity::{ClusterAuthority, PeerRole};
+use octopii::internal::{ECHO, local_authority};
 use octopii::kv::{KeyRange, KeyWatch, KvChange, WatchError};
-use octopii::rpc::{Context, ECHO, Router, ServerOptions};
+use octopii::rpc::{Context, Router, ServerOptions};
 use octopii::vfs::RealVfs;
 use octopii::{Client, Code, IdentitySource, Kv, OctopiiNode, testing};
 use octopii_rpc::{Server, StreamKind};

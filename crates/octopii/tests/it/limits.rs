@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use octopii::identity::{ClusterAuthority, PeerRole};
-use octopii::rpc::{ClientOptions, Context, ECHO, Router};
+use octopii::internal::ECHO;
+use octopii::rpc::{ClientOptions, Context, Router};
 use octopii::transfer::TreeLimits;
 use octopii::{Config, IdentitySource, OctopiiRuntime, RuntimeOptions, testing, wal};
 use octopii_testkit::simulated;

@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::stream::empty;
 use octopii::OctopiiNode;
-use octopii::identity::{PeerRole, local_authority};
+use octopii::identity::PeerRole;
+use octopii::internal::local_authority;
 use octopii::transfer::{Fetch, TransferId};
 use octopii::vfs::RealVfs;
 use octopii_rpc::{Code, Context, Router, Server, ServerOptions, Status, StreamKind};

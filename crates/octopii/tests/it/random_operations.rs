@@ -14,8 +14,9 @@ use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join_all};
 use futures_util::{FutureExt, StreamExt, stream};
+use octopii::internal::ECHO;
 use octopii::rpc::Servers;
-use octopii::rpc::{Context, ECHO, Requests, Router};
+use octopii::rpc::{Context, Requests, Router};
 use octopii::testing::{self, Configs};
 use octopii::transfer::Digest;
 use octopii::{ChunkSource, OctopiiNode, OctopiiRuntime, RuntimeOptions};

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use octopii::identity::{PeerRole, Rights, local_authority};
-use octopii::internal::direct;
+use octopii::identity::{PeerRole, Rights};
+use octopii::internal::{direct, local_authority};
 use octopii::release::{Follow, Release, Releases};
 use octopii::testing::{self, Configs};
 use octopii::transfer::TransferPlan;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use octopii::identity::local_authority;
+use octopii::internal::local_authority;
 use octopii::{Code, Config, Replica, Replicated, testing};
 use octopii_testkit::simulated;
 use serde::{Deserialize, Serialize};

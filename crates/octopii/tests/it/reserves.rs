@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use octopii::internal::ECHO;
 use octopii::network::Profile;
-use octopii::rpc::{Context, ECHO, Router};
+use octopii::rpc::{Context, Router};
 use octopii::testing::{self, Configs};
 use octopii::{Bytes, Code, OctopiiNode};
 use octopii_testkit::{eventually, simulated};

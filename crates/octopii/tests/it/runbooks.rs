@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii::identity::{PeerRole, local_authority};
+use octopii::identity::PeerRole;
+use octopii::internal::local_authority;
 use octopii::kv::WatchError;
 use octopii::raft::MembershipChange;
 use octopii::vfs::{RealVfs, Vfs, VfsLayer};

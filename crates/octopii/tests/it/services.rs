@@ -53,7 +53,7 @@ fn authority(config: &Config) -> ClusterAuthority {
     let IdentitySource::LocalAuthority(dir) = &config.identity else {
         panic!("not a test configuration")
     };
-    octopii::identity::local_authority(&octopii::vfs::RealVfs, dir).unwrap()
+    octopii::internal::local_authority(&octopii::vfs::RealVfs, dir).unwrap()
 }
 
 fn client(configs: &[Config], id: u64, rights: &Rights) -> Client {

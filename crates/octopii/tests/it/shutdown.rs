@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use octopii::identity::ClusterAuthority;
+use octopii::internal::LocalCall;
 use octopii::network::ConnectError;
-use octopii::rpc::{Context, LocalCall, Router};
+use octopii::rpc::{Context, Router};
 use octopii::transfer::{
     Destination, FailureCode, Offer, Pairing, PairingError, PairingOptions, Refusal, Source,
     TicketUse,

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use octopii::identity::{PeerRole, local_authority};
+use octopii::identity::PeerRole;
+use octopii::internal::local_authority;
 use octopii::kv::WatchError;
 use octopii::raft::{
     BootstrapError, ConsensusError, DiskStateMachine, Entries, KvQuery, MachineError, Rejected,

@@ -40,7 +40,7 @@ fn configured(dir: &Path, config: PathBuf) -> Vec<String> {
         let text = read(&file);
         names.extend(arguments_of("Host", &text));
         for pattern in arguments_of("Include", &text) {
-            let pattern = dir.join(octopii::expand_home(pattern));
+            let pattern = dir.join(octopii::internal::expand_home(pattern));
             waiting.extend(sources::expand(&pattern).unwrap_or_default());
         }
     }

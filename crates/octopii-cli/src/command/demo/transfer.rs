@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii::rpc::{ECHO, RpcClient};
+use octopii::internal::ECHO;
+use octopii::rpc::RpcClient;
 use octopii_ssh::internal::{PeerName, measure};
 use serde_json::json;
 use tokio::sync::watch;

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use octopii::identity::JoinToken;
-use octopii::vfs::describe_content;
+use octopii::internal::describe_content;
 
 use crate::exit::Failure;
 use crate::ticket::read_bounded;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use octopii::{OctopiiRuntime, testing};
-use octopii_http::prometheus_text;
+use octopii_http::internal::prometheus_text;
 use octopii_testkit::eventually_blocking;
 
 use super::generated::{check, table};

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use octopii::identity::{HttpToken, HttpTokenRequest, Identity, PeerRole};
+use octopii::internal::METHODS;
 use octopii::kv::KeyRange;
 use octopii::raft::{KvCommand, KvQuery};
-use octopii::rpc::{CallOptions, Encoding, METHODS, MethodInfo, RpcClient};
+use octopii::rpc::{CallOptions, Encoding, MethodInfo, RpcClient};
 use octopii::transfer::InboxPolicy;
 use octopii::{Client, Code, IdentitySource, Status};
 use octopii_http::HttpServer;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use octopii_rpc::internal::Cause;
 use octopii_rpc::{Code, Status};
-use octopii_transport::{Backoff, NodeId};
+use octopii_transport::NodeId;
+use octopii_transport::internal::Backoff;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, timeout_at};
 

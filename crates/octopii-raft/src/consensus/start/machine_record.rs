@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{TryFutureExt, join_all};
-use octopii_transport::Backoff;
-use octopii_vfs::{Vfs, read_file, write_file_durable};
+use octopii_transport::internal::Backoff;
+use octopii_vfs::Vfs;
+use octopii_vfs::internal::{read_file, write_file_durable};
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::apply::replicated::catch_panic;

@@ -153,7 +153,8 @@ impl StorageOptions {
 mod tests {
     use std::ops::Range;
 
-    use octopii_vfs::{RealVfs, read_file, write_file_durable};
+    use octopii_vfs::RealVfs;
+    use octopii_vfs::internal::{read_file, write_file_durable};
     use octopii_wal::Options;
     use openraft::storage::{IOFlushed, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
     use openraft::type_config::TypeConfigExt;

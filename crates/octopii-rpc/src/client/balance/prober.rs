@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_transport::internal::RUNS_OLDER_VERSION;
-use octopii_transport::{Backoff, Connection};
+use octopii_transport::Connection;
+use octopii_transport::internal::{Backoff, RUNS_OLDER_VERSION};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::pool::ServerPool;

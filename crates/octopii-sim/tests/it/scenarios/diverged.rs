@@ -22,7 +22,7 @@ use octopii_raft::{
 use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, Rng, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, Identity, NodeId};
-use octopii_vfs::write_file_durable;
+use octopii_vfs::internal::write_file_durable;
 
 use crate::member::{self, NODES};
 use crate::replay;

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, try_join_all};
+use octopii_raft::internal::Proposer;
 use octopii_raft::{
-    AnyStateMachine, Consensus, ConsensusError, KvCommand, KvQuery, KvResponse, KvStore, Proposer,
-    RaftConfig,
+    AnyStateMachine, Consensus, ConsensusError, KvCommand, KvQuery, KvResponse, KvStore, RaftConfig,
 };
 use octopii_testkit::{Options, Scenario};
 use octopii_transport::ClusterAuthority;

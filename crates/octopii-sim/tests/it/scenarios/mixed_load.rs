@@ -31,7 +31,7 @@ use std::time::Duration;
 use octopii::metrics::EventKind;
 use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Options, Scenario, Trace};
-use octopii_vfs::read_file;
+use octopii_vfs::internal::read_file;
 
 use self::cluster_work::{LOCK_TTL, release_content, release_dir};
 use self::plan::{DISTANT, FOLLOWER, LAGGARD, LEADER, Plan, WORKER};

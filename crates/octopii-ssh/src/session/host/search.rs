@@ -5,9 +5,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use octopii::internal::UdpProbe;
 use octopii::internal::pipe::Pipe;
-use octopii::network::Tunnels;
+use octopii::internal::{Tunnels, UdpProbe};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};

@@ -8,8 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use octopii::Bytes;
-use octopii::internal::{DatagramPath, SentTotals};
-use octopii::rpc::ECHO;
+use octopii::internal::{DatagramPath, ECHO, SentTotals};
 use tokio::time::{Instant, sleep};
 
 use super::path::{CHECK_INTERVAL, PathSelector};

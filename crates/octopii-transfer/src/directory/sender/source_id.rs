@@ -5,7 +5,8 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use octopii_vfs::{Vfs, VfsDir, create_dir_all_durable, create_file_durable, read_file};
+use octopii_vfs::internal::{create_dir_all_durable, read_file};
+use octopii_vfs::{Vfs, VfsDir, create_file_durable};
 
 use crate::directory::protocol::{OriginHash, TreeOrigin, directory_mark, origin_mark};
 use crate::shared::SharedServiceState;

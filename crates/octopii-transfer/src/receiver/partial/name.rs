@@ -6,7 +6,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
-use octopii_vfs::{FileKind, LockGuard, Vfs, staging_name};
+use octopii_vfs::internal::staging_name;
+use octopii_vfs::{FileKind, LockGuard, Vfs};
 
 use crate::Digest;
 use crate::protocol::ResumeKey;

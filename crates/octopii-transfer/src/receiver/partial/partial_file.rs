@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use octopii_vfs::{FileHandle, FileKind, LockGuard, Vfs, create_dir_all_durable};
+use octopii_vfs::internal::create_dir_all_durable;
+use octopii_vfs::{FileHandle, FileKind, LockGuard, Vfs};
 
 use crate::protocol::abort::AbortFlag;
 use crate::protocol::name::check_file_name;

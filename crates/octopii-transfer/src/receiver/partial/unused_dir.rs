@@ -5,7 +5,8 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use octopii_vfs::{FileKind, Vfs, VfsDir, staging_name};
+use octopii_vfs::internal::staging_name;
+use octopii_vfs::{FileKind, Vfs, VfsDir};
 
 use super::name::PartialName;
 use super::retention::if_present;

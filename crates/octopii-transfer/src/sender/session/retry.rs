@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use octopii_transport::Backoff;
+use octopii_transport::internal::Backoff;
 use tokio::time::{Instant, timeout};
 
 use crate::shared::SharedServiceState;

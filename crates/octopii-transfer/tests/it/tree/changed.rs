@@ -5,7 +5,7 @@ use std::path::Path;
 
 use octopii_testkit::simulated;
 use octopii_transfer::{FailureCode, TransferError, TreeReport};
-use octopii_vfs::ChangedDirs;
+use octopii_vfs::internal::ChangedDirs;
 
 use super::{counts, put, read_tree};
 use crate::nodes::{Node, names};

@@ -418,8 +418,9 @@ async fn cancelled_directory_keeps_complete_files_only() {
     let free = async || b.lock_tree().is_some();
     eventually("the end of the session", free).await;
     let complete = read_tree(&a.tree());
-    for name in
-        names(&b.inbox().join("tree")).iter().filter(|name| **name != octopii_vfs::staging_name())
+    for name in names(&b.inbox().join("tree"))
+        .iter()
+        .filter(|name| **name != octopii_vfs::internal::staging_name())
     {
         let seen = read_tree_entry(&b.inbox().join("tree").join(name));
         assert_eq!(seen, complete[Path::new(name)], "{name}");
@@ -453,7 +454,7 @@ async fn large_file_of_a_directory_resumes() {
     eventually("the end of the session", free).await;
     assert_eq!(
         names(&b.inbox().join("tree")),
-        [octopii_vfs::staging_name()],
+        [octopii_vfs::internal::staging_name()],
         "nothing half under its name"
     );
 

@@ -9,9 +9,9 @@ use std::{fs, io};
 use octopii_testkit::simulated;
 use octopii_transfer::TransferPlan;
 
+use octopii_vfs::internal::ChangedDirs;
 use octopii_vfs::{
-    Attributes, ChangedDirs, DirHandle, FileHandle, OpenMode, RealVfs, Timestamp, Vfs, VfsDir,
-    VfsLayer,
+    Attributes, DirHandle, FileHandle, OpenMode, RealVfs, Timestamp, Vfs, VfsDir, VfsLayer,
 };
 
 use super::{counts, put};

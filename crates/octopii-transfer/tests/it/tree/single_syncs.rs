@@ -102,7 +102,7 @@ async fn failed_syncs_are_not_acknowledged() {
     assert_eq!(hand.results().await, [(0, (1, 5))]);
     assert_eq!(
         (names(&b.inbox().join("tree")), b.hidden(false)),
-        (vec![octopii_vfs::staging_name()], vec![])
+        (vec![octopii_vfs::internal::staging_name()], vec![])
     );
     // The syncs of the file, and then of its directory.
     vfs.fail(Op::TreeSyncEntry, 1, 1, ErrorKind::Other);

@@ -42,7 +42,7 @@ pub(crate) fn snapshot(root: &Path) -> BTreeMap<PathBuf, Seen> {
         }
         // A receiver without a state directory keeps its record there.
         let mut attributes = dir.extended_attributes(&path).unwrap();
-        attributes.retain(|(name, _)| name != octopii_vfs::NOTE);
+        attributes.retain(|(name, _)| name != octopii_vfs::internal::NOTE);
         let seen = Seen {
             mode: m.mode(),
             owner: (m.uid(), m.gid()),

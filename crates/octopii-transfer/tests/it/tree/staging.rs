@@ -6,7 +6,8 @@ use std::os::unix::fs::{MetadataExt, symlink};
 
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{Existing, TransferOptions};
-use octopii_vfs::{RealVfs, staging_name};
+use octopii_vfs::RealVfs;
+use octopii_vfs::internal::staging_name;
 
 use super::raw_tree::{RawTree, content, directory, file};
 use super::{chmod, counts, put, read_tree};

@@ -81,6 +81,7 @@ impl RecvStream {
 
     /// Reports to the peer how far this side has read. The counterpart of
     /// [`SendStream::set_bulk`](crate::SendStream::set_bulk).
+    #[doc(hidden)]
     pub fn set_bulk(&mut self) {
         if let Some(account) = &mut self.account {
             account.set_bulk();
@@ -195,6 +196,7 @@ impl RecvStream {
     /// the end of the stream. Cancel-safe.
     ///
     /// Fails with [`StreamError::FrameTooLarge`] if the frame is longer than `limit` bytes.
+    #[doc(hidden)]
     pub async fn frame_len(&mut self, limit: usize) -> Result<Option<usize>, StreamError> {
         loop {
             let mut received = self.received();
@@ -302,6 +304,7 @@ impl RecvStream {
     ///
     /// Also returns `None` if the frame is too long or the stream has ended.
     /// [`read_frame`](Self::read_frame) reports these cases.
+    #[doc(hidden)]
     pub fn received_frame(&mut self, limit: usize) -> Option<Bytes> {
         let mut received = self.received();
         let len = received.try_get_u32_le().ok()? as usize;

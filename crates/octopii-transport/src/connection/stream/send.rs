@@ -78,6 +78,7 @@ impl SendStream {
     /// [`RecvStream::set_bulk`] before it reads them.
     ///
     /// Streams of messages and transfers are bulk streams from their start.
+    #[doc(hidden)]
     pub fn set_bulk(&mut self) {
         if let Some(account) = self.account() {
             account.set_bulk();

@@ -225,7 +225,8 @@ fn parse_line(line: &str) -> Option<RecordedCertificate> {
 
 #[cfg(test)]
 mod tests {
-    use octopii_vfs::{RealVfs, write_file_durable};
+    use octopii_vfs::RealVfs;
+    use octopii_vfs::internal::write_file_durable;
 
     use super::*;
 

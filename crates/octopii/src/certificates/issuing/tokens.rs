@@ -354,7 +354,8 @@ fn failed(reason: &str) -> JoinRefusal {
 #[cfg(test)]
 mod tests {
     use octopii_transport::{ClusterAuthority, JoinToken};
-    use octopii_vfs::{RealVfs, write_file_durable};
+    use octopii_vfs::RealVfs;
+    use octopii_vfs::internal::write_file_durable;
 
     use super::*;
 

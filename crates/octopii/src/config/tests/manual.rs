@@ -10,7 +10,8 @@ mod generated;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use octopii_vfs::{RealVfs, Vfs, read_file};
+use octopii_vfs::internal::read_file;
+use octopii_vfs::{RealVfs, Vfs};
 
 use super::{read, read_with};
 use crate::config::Config;

@@ -8,10 +8,10 @@ use std::time::Duration;
 use futures_util::Stream;
 use futures_util::stream::unfold;
 use octopii_rpc::{Code, Status};
-use octopii_transfer::SharedDir;
+use octopii_transfer::internal::SharedDir;
 use octopii_transport::Executor;
-use octopii_vfs::internal::MountHistory;
-use octopii_vfs::{ChangedDirs, EntryKind, Vfs};
+use octopii_vfs::internal::{ChangedDirs, MountHistory};
+use octopii_vfs::{EntryKind, Vfs};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use octopii_transfer::{Digest, SharedDir};
+use octopii_transfer::Digest;
+use octopii_transfer::internal::SharedDir;
 use octopii_vfs::{Attributes, EntryKind, Timestamp, Vfs};
 use parking_lot::Mutex;
 use tokio::time::Instant;

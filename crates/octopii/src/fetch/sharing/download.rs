@@ -25,7 +25,7 @@ const PIECE: u64 = 256 << 10;
 /// file in hundreds of them.
 const CHECK_LASTS: Duration = Duration::from_secs(600);
 
-/// An open shared file, from [`Guest::open_shared`](crate::Guest::open_shared).
+/// An open shared file, from [`Guest::open_shared`](crate::internal::Guest::open_shared).
 #[derive(Debug)]
 pub struct Download {
     pub(crate) file: FileHandle,

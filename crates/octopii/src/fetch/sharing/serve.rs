@@ -10,9 +10,9 @@ use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::{iter, unfold};
 use futures_util::{Stream, StreamExt};
 use octopii_rpc::{Code, Context, Status};
-use octopii_transfer::internal::{CopyLinks, MissingDisks};
+use octopii_transfer::internal::{CopyLinks, MissingDisks, SharedDir};
 use octopii_transfer::{
-    ChunkSource, Digest, SharedDir, Source, Transfer, TransferError, TransferPlan, encode_name,
+    ChunkSource, Digest, Source, Transfer, TransferError, TransferPlan, encode_name,
 };
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{Endpoint, Executor, PeerIdentity, Right};
@@ -553,8 +553,12 @@ mod tests {
     #[test]
     fn listing_omits_only_entries_that_have_vanished() {
         let home = tempfile::tempdir().unwrap();
-        octopii_vfs::write_file_durable(&octopii_vfs::RealVfs, &home.path().join("file"), b"")
-            .unwrap();
+        octopii_vfs::internal::write_file_durable(
+            &octopii_vfs::RealVfs,
+            &home.path().join("file"),
+            b"",
+        )
+        .unwrap();
         let page = |below: &str| {
             let dir = SharedDir::open(&octopii_vfs::RealVfs::shared(), home.path()).unwrap();
             let names = vec!["missing".into()].into_iter();

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_rpc::{Code, Status};
-use octopii_transfer::internal::{BrokenLink, CopyLinks};
-use octopii_transfer::{Digest, SharedDir, SourceError, TransferPlan, decode_name, encode_name};
+use octopii_transfer::internal::{BrokenLink, CopyLinks, SharedDir};
+use octopii_transfer::{Digest, SourceError, TransferPlan, decode_name, encode_name};
 use octopii_transport::PeerIdentity;
 use octopii_vfs::{EntryKind, FileKind, Vfs};
 

@@ -13,10 +13,8 @@ use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Bincode, Codec};
 use octopii_transfer::internal::is_own_name;
 use octopii_transfer::{Digest, display_path};
-use octopii_vfs::{
-    DirHandle, FileHandle, LockGuard, OpenMode, Timestamp, Vfs, create_dir_all_durable, read_file,
-    write_file_durable,
-};
+use octopii_vfs::internal::{create_dir_all_durable, read_file, write_file_durable};
+use octopii_vfs::{DirHandle, FileHandle, LockGuard, OpenMode, Timestamp, Vfs};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use octopii_raft::internal::releases::Content;
 use octopii_transfer::display_path;
-use octopii_vfs::{DirHandle, EntryKind, LockGuard, OpenMode, Vfs, read_file, write_file_durable};
+use octopii_vfs::internal::{read_file, write_file_durable};
+use octopii_vfs::{DirHandle, EntryKind, LockGuard, OpenMode, Vfs};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

@@ -5,7 +5,8 @@ use std::io::{self, Read, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use octopii::identity::{PeerRole, local_authority};
+use octopii::identity::PeerRole;
+use octopii::internal::local_authority;
 use octopii::metrics::{EventKind, NotReady};
 use octopii::raft::{
     BackupOptions, ConsensusError, DiskStateMachine, MachineError, Rejected, RestoreOptions,

@@ -6,7 +6,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use octopii::identity::{RevocationSubject, local_authority};
+use octopii::identity::RevocationSubject;
+use octopii::internal::local_authority;
 use octopii::release::Follower;
 use octopii::vfs::RealVfs;
 use octopii::{Code, IdentitySource};

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use octopii::IdentitySource;
-use octopii::identity::{PeerRole, Rights, local_authority};
+use octopii::identity::{PeerRole, Rights};
+use octopii::internal::local_authority;
 use octopii::release::{Batch, Follow, Release, SwitchOptions};
 use octopii::vfs::RealVfs;
 use octopii_testkit::simulated;

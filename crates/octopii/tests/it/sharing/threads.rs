@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use octopii::rpc::ECHO;
+use octopii::internal::ECHO;
 use octopii::testing;
 use octopii::transfer::{INBOX, InboxPolicy};
 use octopii::{Bytes, OctopiiNode, OctopiiRuntime, Replica, Replicated, RuntimeOptions};

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use octopii::release::Release;
 use octopii_testkit::{Rng, SimDisk, world};
+use octopii_vfs::OpenMode;
+use octopii_vfs::internal::read_file;
 use octopii_vfs::sim::Survivors;
-use octopii_vfs::{OpenMode, read_file};
 
 use super::tree::{self, BUILD, Entry, Tree};
 

@@ -14,9 +14,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_testkit::{Power, Rng, SimDisk};
+use octopii_vfs::internal::read_file;
 use octopii_vfs::{
     Attributes, DirHandle, EntryKind, ExtendedAttributes, FileHandle, FileKind, FileVersion,
-    LockGuard, OpenMode, Status, Timestamp, Vfs, VfsDir, VfsFile, VfsInode, VfsLayer, read_file,
+    LockGuard, OpenMode, Status, Timestamp, Vfs, VfsDir, VfsFile, VfsInode, VfsLayer,
 };
 use parking_lot::Mutex;
 

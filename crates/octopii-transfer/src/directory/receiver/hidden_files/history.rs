@@ -10,9 +10,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{
-    OpenMode, Timestamp, Vfs, create_dir_all_durable, read_file, write_file_durable,
-};
+use octopii_vfs::internal::{create_dir_all_durable, read_file, write_file_durable};
+use octopii_vfs::{OpenMode, Timestamp, Vfs};
 
 use super::owner_store::hashed;
 use crate::clock;

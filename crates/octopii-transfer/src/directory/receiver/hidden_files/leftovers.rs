@@ -9,7 +9,8 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use octopii_vfs::{EntryKind, STAGING_PREFIX, VfsDir, staging_name};
+use octopii_vfs::internal::{STAGING_PREFIX, staging_name};
+use octopii_vfs::{EntryKind, VfsDir};
 
 use crate::directory::path::{MAX_DIRECTORY_PATH, MAX_NAME};
 use crate::protocol::name::is_own_name;

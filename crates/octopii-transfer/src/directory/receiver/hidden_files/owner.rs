@@ -5,7 +5,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use octopii_transport::{NodeId, PeerIdentity, PeerRole};
-use octopii_vfs::{Timestamp, VfsDir, staging_name};
+use octopii_vfs::internal::staging_name;
+use octopii_vfs::{Timestamp, VfsDir};
 
 use crate::directory::protocol::TreeOrigin;
 use crate::old_data::upgrade_owner_record;

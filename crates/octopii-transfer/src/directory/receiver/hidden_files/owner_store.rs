@@ -11,7 +11,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{DirHandle, Vfs, create_dir_all_durable, read_file, write_file_durable};
+use octopii_vfs::internal::{create_dir_all_durable, read_file, write_file_durable};
+use octopii_vfs::{DirHandle, Vfs};
 
 use super::leftovers::with_write_access;
 use super::owner::OwnerRecord;

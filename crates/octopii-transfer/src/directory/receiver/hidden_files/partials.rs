@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use octopii_vfs::{DirHandle, EntryKind, OpenMode, Status, Vfs, staging_name};
+use octopii_vfs::internal::staging_name;
+use octopii_vfs::{DirHandle, EntryKind, OpenMode, Status, Vfs};
 use parking_lot::Mutex;
 
 use crate::directory::receiver::requested::HIDDEN_NAME_START;

@@ -15,7 +15,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once, OnceLock};
 
-use octopii_vfs::{DirHandle, LockGuard, staging_name};
+use octopii_vfs::internal::staging_name;
+use octopii_vfs::{DirHandle, LockGuard};
 use parking_lot::Mutex;
 
 use super::kind::RootKind;

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use octopii_vfs::{DirHandle, EntryKind, LockGuard, create_dir_all_durable};
+use octopii_vfs::internal::create_dir_all_durable;
+use octopii_vfs::{DirHandle, EntryKind, LockGuard};
 
 use super::TargetDir;
 use crate::directory::path::check_entry_name;

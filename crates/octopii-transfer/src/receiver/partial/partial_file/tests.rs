@@ -41,7 +41,7 @@ fn a_taken_name_is_numbered_and_never_touched() {
             dir.path().join(expected)
         );
     }
-    assert_eq!(octopii_vfs::read_file(&*vfs, &dir.path().join("a.txt"), 9).unwrap(), [0]);
+    assert_eq!(octopii_vfs::internal::read_file(&*vfs, &dir.path().join("a.txt"), 9).unwrap(), [0]);
     let tmp = PartialFile::create(&vfs, dir.path()).unwrap();
     tmp.file().write_all_at(b"new", 0).unwrap();
     tmp.publish(
@@ -53,7 +53,10 @@ fn a_taken_name_is_numbered_and_never_touched() {
         &|_| {},
     )
     .unwrap();
-    assert_eq!(octopii_vfs::read_file(&*vfs, &dir.path().join("a.txt"), 9).unwrap(), b"new");
+    assert_eq!(
+        octopii_vfs::internal::read_file(&*vfs, &dir.path().join("a.txt"), 9).unwrap(),
+        b"new"
+    );
     assert_eq!(names(dir.path()), ["a (1).txt", "a (2).txt", "a.txt"]);
 }
 

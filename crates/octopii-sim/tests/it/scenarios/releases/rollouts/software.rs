@@ -10,7 +10,7 @@ use octopii::{Code, Status};
 use octopii_testkit::{Machine, Outcome, Rng};
 use octopii_transfer::TransferOptions;
 use octopii_transport::Identity;
-use octopii_vfs::read_file;
+use octopii_vfs::internal::read_file;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 

@@ -7,7 +7,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-use octopii_vfs::{EntryKind, STAGING_PREFIX, staging_name};
+use octopii_vfs::EntryKind;
+use octopii_vfs::internal::{STAGING_PREFIX, staging_name};
 
 use super::{LOG, StagingArea};
 use crate::directory::receiver::hidden_files::leftovers::{
