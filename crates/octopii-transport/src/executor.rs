@@ -33,12 +33,6 @@ pub struct Executor {
     permit: WeakPermit,
 }
 
-tokio::task_local! {
-    /// Marks the tasks of all executors. A mark on their threads would not do, because tokio uses a
-    /// thread as a worker at one time, and for blocking work at another.
-    static SPAWNED: ();
-}
-
 /// See [`Executor::holding`].
 #[derive(Debug, Clone, Default)]
 struct WeakPermit(Option<Weak<dyn Any + Send + Sync>>);
@@ -122,14 +116,7 @@ impl Executor {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        self.handle.spawn(SPAWNED.scope((), future.boxed()))
-    }
-
-    /// Returns whether the calling code is a task that an executor has spawned, such as a handler.
-    /// Blocking work is no such task, and neither is one from `tokio::spawn`.
-    #[doc(hidden)]
-    pub fn is_in_task() -> bool {
-        SPAWNED.try_get().is_ok()
+        self.handle.spawn(future.boxed())
     }
 
     /// Runs `future` as a task and waits for its output. Returns `None` if the runtime shuts down
@@ -152,7 +139,7 @@ impl Executor {
         &self,
         future: BoxFuture<'static, ErasedOutput>,
     ) -> AbortOnDropHandle<ErasedOutput> {
-        AbortOnDropHandle::new(self.handle.spawn(SPAWNED.scope((), future)))
+        AbortOnDropHandle::new(self.handle.spawn(future))
     }
 
     /// Runs blocking work, such as disk access or hashing, outside the async threads. Waits for the

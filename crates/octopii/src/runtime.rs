@@ -13,7 +13,7 @@ use std::time::Duration;
 use octopii_transport::Executor;
 use octopii_transport::internal::{PerClass, WorkClass};
 use parking_lot::Mutex;
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime, worker_index};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, block_in_place, unconstrained};
 use tokio::time::Instant;
@@ -190,14 +190,13 @@ impl OctopiiRuntime {
     /// [`blocking_threads`](RuntimeOptions::blocking_threads), 64 by default. If about that many do
     /// so at once, no thread is left for the work that they wait for. After five seconds without a
     /// free thread, the handlers beyond half of that number panic, which fails their calls and
-    /// frees the runtime. The same holds for tasks from [`spawn`](Self::spawn). Blocking work and
-    /// tasks from `tokio::spawn` wait without that limit.
+    /// frees the runtime. The same holds for other tasks on this runtime, but not for blocking work.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
         let outer = Handle::try_current().ok();
         let is_nested = outer.is_some();
         let permits = BLOCKING_PERMITS.with(|own| own.get().cloned());
         let permit = match &permits {
-            Some(permits) if Executor::is_in_task() => Some(permits.try_acquire()),
+            Some(permits) if worker_index().is_some() => Some(permits.try_acquire()),
             _ => None,
         };
         let lacks_permit = matches!(permit, Some(Err(_)));
@@ -314,17 +313,16 @@ mod tests {
         assert!(name.starts_with("octopii-"), "{name}");
     }
 
-    /// Blocking work has its own thread, so it may wait in `block_on` for any time.
+    /// Blocking work has its own thread, so it may wait in `block_on` for any time. That thread can
+    /// have been a worker before.
     #[test]
-    fn only_async_tasks_count_as_handlers() {
+    fn only_async_tasks_count_as_workers() {
         let runtime = OctopiiRuntime::new(1);
-        let executor = runtime.executor();
-        assert!(runtime.block_on(runtime.spawn(async { Executor::is_in_task() })).unwrap());
-        assert!(runtime.block_on(executor.run(async { Executor::is_in_task() })).unwrap());
-
-        assert!(!runtime.block_on(executor.blocking(Executor::is_in_task)));
-        let of_application = executor.handle().spawn_blocking(Executor::is_in_task);
-        assert!(!runtime.block_on(of_application).unwrap());
+        let handle = runtime.executor().handle();
+        let task = handle.spawn(async { worker_index() });
+        assert!(runtime.block_on(task).unwrap().is_some());
+        assert_eq!(runtime.block_on(handle.spawn_blocking(worker_index)).unwrap(), None);
+        assert_eq!(runtime.block_on(runtime.executor().blocking(worker_index)), None);
     }
 
     /// An earlier implementation panicked when the runtime was dropped in async code.
