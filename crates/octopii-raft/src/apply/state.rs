@@ -45,7 +45,7 @@ const LARGE_COMMAND: usize = 64 << 10;
 /// command.
 const READERS: usize = 16;
 
-/// Reason why a diverged node does not answer.
+/// Reason why a diverged node does not answer. Clients of 0.1.6 match it.
 pub const DIVERGED: &str = "the state of this node differs from that of a majority of the voters, \
     so it no longer answers from that state: use another node, and see `octopii cluster status`";
 

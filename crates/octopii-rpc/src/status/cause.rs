@@ -1,9 +1,10 @@
 //! Causes of failures that Octopii itself acts on.
 
-/// Why a call has failed, where its [`Code`](crate::Code) does not say enough.
+use crate::Code;
+
+/// Why a call has failed, where its [`Code`] does not say enough.
 ///
-/// On the wire, the name of a cause takes the place of the details. A peer of 0.1.6 sends only
-/// [`TooLarge`](Self::TooLarge), so a status without a cause must get a safe answer too.
+/// On the wire, the name of a cause takes the place of the details.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
     /// A command or a local call exceeds a limit of size.
@@ -59,5 +60,27 @@ impl Cause {
 
     pub(crate) fn named(name: &[u8]) -> Option<Self> {
         Self::ALL.into_iter().find(|cause| cause.name() == name)
+    }
+
+    /// Returns the cause of a failure without details, as version 0.1.6 encodes it in the message.
+    /// Without these, a rolling upgrade would break changes of the voters and the release of locks.
+    pub(crate) fn in_message_of_0_1_6(code: Code, message: &str) -> Option<Self> {
+        use Code::{FailedPrecondition, Unavailable};
+        const SENTENCES: [(Code, &str, Cause); 7] = [
+            (FailedPrecondition, "cannot be promoted until it has caught up", Cause::LearnerBehind),
+            (
+                FailedPrecondition,
+                "no majority of the new voters holds version",
+                Cause::MissingCopies,
+            ),
+            (FailedPrecondition, "no remaining voter has applied the log yet", Cause::Unconfirmed),
+            (Unavailable, "differs from that of a majority of the voters", Cause::Unreadable),
+            (Unavailable, "disk space", Cause::NoSpace),
+            (Unavailable, "No space left", Cause::NoSpace),
+            (Unavailable, "quota exceeded", Cause::NoSpace),
+        ];
+        let found =
+            SENTENCES.iter().find(|(own, words, _)| *own == code && message.contains(words));
+        found.map(|(_, _, cause)| *cause)
     }
 }

@@ -109,6 +109,9 @@ impl ResponseFrame {
         let status = Status::new(Code::from_byte(code), message).with_advice(advice);
         let status = match Cause::named(&frame) {
             Some(cause) => status.with_cause(cause),
+            None if frame.is_empty() => {
+                Status { cause: Cause::in_message_of_0_1_6(status.code, &status.message), ..status }
+            }
             None => status.with_details(frame),
         };
         Some(match (advice, number) {
@@ -170,6 +173,19 @@ mod tests {
         let bytes = failure_frame(&status.with_details("why".into())).slice(4..);
         let back = ResponseFrame::decode(bytes).single().unwrap_err();
         assert_eq!((back.cause, &back.details[..]), (None, &b"why"[..]));
+    }
+
+    #[test]
+    fn a_failure_from_0_1_6_gets_its_cause() {
+        let received = |code, message: &str| {
+            let bytes = failure_frame(&Status::new(code, message)).slice(4..);
+            ResponseFrame::decode(bytes).single().unwrap_err().cause
+        };
+        let behind = "learner 4 lags by 7 Raft log entries, and cannot be promoted until it has \
+            caught up: check that it runs, and try again with a longer --timeout";
+        assert_eq!(received(Code::FailedPrecondition, behind), Some(Cause::LearnerBehind));
+        assert_eq!(received(Code::InvalidArgument, behind), None);
+        assert_eq!(received(Code::FailedPrecondition, "node 5 is not a learner"), None);
     }
 
     #[test]
