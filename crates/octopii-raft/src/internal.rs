@@ -23,7 +23,7 @@ pub use crate::network::message::{MembershipChange, StateLoss};
 pub use crate::protocol::proposal::{OpenProposal, Proposer};
 pub use crate::snapshot::checkpoint::BackupMark;
 pub use crate::snapshot::restore::{
-    Survivor, adopt_backup, cancel_repair, has_staged_backup, staged_backup_mark, unstage_backup,
+    Survivor, cancel_repair, has_staged_backup, staged_backup_mark, unstage_backup,
 };
 pub use crate::snapshot::stream::BackupVerifier;
 pub use crate::state_machine::typed::TypedMachine;

@@ -51,7 +51,7 @@ pub use kv::message::{
     KvResponse, KvTransaction, Operation,
 };
 pub use log::incarnation::ensure_incarnation;
-pub use snapshot::restore::stage_backup;
+pub use snapshot::restore::{adopt_backup, stage_backup};
 pub use state_machine::{Rejected, SnapshotSource, StateMachine};
 pub use stats::{RequestStats, Stats};
 pub use store::Entries;

@@ -19,10 +19,11 @@ pub use crate::reconnect::Reconnect;
 pub use crate::sender::session::retry::Retry;
 
 pub mod sentences {
-    //! Lets the summary of a fetch carry failed entries and warnings as a directory does.
+    //! Lets a fetch carry refusals, failed entries and warnings as a directory does.
 
     pub use crate::protocol::sentences::{
-        WARNING_CODE, decode_entry_error, decode_warning, encode_entry_error, encode_warning,
+        WARNING_CODE, decode_entry_error, decode_refusal, decode_warning, encode_entry_error,
+        encode_refusal, encode_warning,
     };
 }
 

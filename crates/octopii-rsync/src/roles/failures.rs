@@ -25,10 +25,6 @@ pub(super) fn explain_entry(failure: &FailedEntry) -> Event {
         FailureReason::Vanished => {
             Event::Failed(ExitCode::VANISHED, format!("file has vanished: \"{path}\""))
         }
-        // The library's message recommends `--allow-changing`, which is always on here.
-        FailureReason::Changed => {
-            Event::Failed(ExitCode::PARTIAL, format!("{path}: changed while it was being sent"))
-        }
         FailureReason::StorageFull if is_root => {
             Event::Failed(ExitCode::FILE_IO, NO_SPACE.to_owned())
         }

@@ -30,7 +30,7 @@ const MIXED: &str = "changed while it was read, so its copy can mix versions";
 const OWN_COPY: &str = "is the destination, and is left out of its own copy";
 
 /// Returns the text of a refusal, in at most `limit` bytes.
-pub(crate) fn encode_refusal(refusal: &Refusal, limit: usize) -> String {
+pub fn encode_refusal(refusal: &Refusal, limit: usize) -> String {
     match refusal.code {
         FailureCode::Busy => encode_busy(&refusal.message, refusal.cause, limit),
         FailureCode::Io => encode_io(&refusal.message, refusal.cause, limit),
@@ -38,7 +38,8 @@ pub(crate) fn encode_refusal(refusal: &Refusal, limit: usize) -> String {
     }
 }
 
-pub(crate) fn decode_refusal(code: FailureCode, message: String) -> Refusal {
+/// Converts the code and the text of a refusal.
+pub fn decode_refusal(code: FailureCode, message: String) -> Refusal {
     let is_busy = code == FailureCode::Busy;
     let cause = Cause {
         is_at_limit: is_busy && message.starts_with(AT_LIMIT),

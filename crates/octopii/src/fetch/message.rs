@@ -1,6 +1,7 @@
 //! Messages between a node that fetches and a node that shares.
 
 use octopii_rpc::{Code, Status};
+use octopii_transfer::internal::sentences::{decode_refusal, encode_refusal};
 use octopii_transfer::{FailureCode, Phase, Progress, Refusal, TreeProgress};
 use serde::{Deserialize, Serialize};
 
@@ -42,14 +43,14 @@ impl std::fmt::Display for Requested {
 /// is full.
 pub(crate) fn refusal_status(refusal: &Refusal) -> Status {
     let code = refusal.code.to_u16().to_le_bytes();
-    Status::new(Code::FailedPrecondition, refusal.message.clone())
+    Status::new(Code::FailedPrecondition, encode_refusal(refusal, usize::MAX))
         .with_details(code.to_vec().into())
 }
 
 /// Returns the refusal in a status of [`refusal_status`].
 pub(crate) fn refusal_of(status: &Status) -> Option<Refusal> {
     let code = <[u8; 2]>::try_from(&status.details[..]).ok()?;
-    Some(Refusal::new(FailureCode::from_u16(u16::from_le_bytes(code)), status.message.clone()))
+    Some(decode_refusal(FailureCode::from_u16(u16::from_le_bytes(code)), status.message.clone()))
 }
 
 /// Progress of a fetch, as the sharing node sees it.

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use octopii_raft::internal::has_staged_backup;
 use octopii_raft::internal::watch::{Feed, WatchPublisher};
-use octopii_raft::internal::{adopt_backup, has_staged_backup};
-use octopii_raft::{AnyStateMachine, BootstrapError, Consensus, ConsensusOptions};
+use octopii_raft::{AnyStateMachine, BootstrapError, Consensus, ConsensusOptions, adopt_backup};
 use octopii_rpc::{Client as RpcClient, Messenger, Router, Server, StreamKind};
 use octopii_transfer::{Transfer, TreeInbox};
 use octopii_transport::internal::Tunnels;

@@ -34,9 +34,14 @@ pub(crate) fn missing_disk() -> EntryError {
 
 /// Failure of a file that differs from the manifest.
 pub(crate) fn changed() -> EntryError {
-    EntryError::new(
-        FailureReason::Changed,
-        "changed while the directory was being sent: `--allow-changing` sends a file even if it \
-         changes",
-    )
+    changed_again(false)
+}
+
+/// Returns the failure of a file that the sender gives up, because it keeps changing.
+pub(crate) fn changed_again(allows_changing: bool) -> EntryError {
+    let mut message = "changed while the directory was being sent".to_owned();
+    if !allows_changing {
+        message += ": `--allow-changing` sends a file even if it changes";
+    }
+    EntryError::new(FailureReason::Changed, message)
 }

@@ -89,7 +89,7 @@ impl<'a> FollowerClient<'a> {
                     failures += 1;
                     if failures == 2 {
                         on_event(FollowEvent::Warning(format!(
-                            "the cluster does not answer: {}",
+                            "cannot read the release from the cluster: {}",
                             error.message
                         )));
                     }

@@ -14,7 +14,7 @@ use crate::directory::messages::enqueue;
 use crate::directory::protocol::chunk::{LARGE, LARGE_AT_ONCE, chunk_meta, is_small};
 use crate::directory::protocol::{self, NewFileVersion, RECORDS, SMALL};
 use crate::directory::sender::TreeSender;
-use crate::directory::sender::entry_errors::changed;
+use crate::directory::sender::entry_errors::changed_again;
 use crate::directory::sender::group::{
     GroupAttempt, GroupDelivery, GroupEvent, GroupLink, UnpackMessages,
 };
@@ -243,7 +243,7 @@ impl<'a> FileSender<'a> {
         let entry = listed.entry;
         let _working = sender.activity.working();
         if listed.is_announced {
-            return self.give_up(entry, &changed()).await;
+            return self.give_up(entry, &changed_again(sender.plan.allow_changing)).await;
         }
         let current =
             listed.current(&sender.shared.executor, &sender.source.root, &sender.plan).await;
