@@ -100,6 +100,23 @@ fn file_with_the_same_size_and_time_is_sent_if_a_followed_link_leads_elsewhere()
 }
 
 #[test]
+fn file_with_the_same_size_and_time_is_sent_after_a_run_that_has_excluded_it() {
+    for route in Route::all() {
+        let scene = &route.scene;
+        let exact = UNIX_EPOCH + Duration::new(1_600_000_000, 123_456_789);
+        put_with_time(scene, route.source("conf/key"), "v1", exact);
+        succeeded(&route.run(&[]));
+
+        put_with_time(scene, route.source("conf/key"), "v2", exact);
+        // A change counts as seen only if it is older than the walk by a tick of the clock.
+        std::thread::sleep(Duration::from_millis(100));
+        succeeded(&route.run(&["--exclude", "conf"]));
+        succeeded(&route.run(&[]));
+        assert_eq!(scene.text(route.copy("conf/key")), "v2", "{}", route.name);
+    }
+}
+
+#[test]
 fn older_build_in_the_place_of_the_source_is_sent() {
     let route = Route::new("send");
     let scene = &route.scene;

@@ -24,6 +24,9 @@ pub(crate) struct SourceStamp {
     pub(crate) selection: OriginHash,
     /// The time by the sender's clock.
     pub(crate) began: Timestamp,
+    /// No change of the source before this time is missing in the copy, whichever entries the
+    /// transfers have selected. A receiver keeps that of its first transfer.
+    pub(crate) first_began: Timestamp,
     /// Whether the whole source was read, and no file had an ACL that narrows the mode of its copy.
     pub(crate) lacks_acls: bool,
 }
@@ -41,11 +44,17 @@ pub(crate) struct SourceMessage {
 }
 
 impl SourceStamp {
-    pub(crate) const LEN: usize = 16 + 16 + 12 + 1;
+    pub(crate) const LEN: usize = 16 + 16 + 12 + 12 + 1;
 }
 
 fields! {
-    SourceStamp => |stamp, out| put(out, &[&stamp.directory, &stamp.selection, &stamp.began, &u8::from(stamp.lacks_acls)]);
+    SourceStamp => |stamp, out| put(out, &[
+        &stamp.directory,
+        &stamp.selection,
+        &stamp.began,
+        &stamp.first_began,
+        &u8::from(stamp.lacks_acls),
+    ]);
 }
 
 pub(crate) fn source(message: &SourceMessage) -> Bytes {
@@ -77,6 +86,7 @@ impl BodyReader<'_> {
             directory: self.array()?,
             selection: self.array()?,
             began: self.time()?,
+            first_began: self.time()?,
             lacks_acls: self.flags(1, "a stamp has an unknown flag")? != 0,
         })
     }

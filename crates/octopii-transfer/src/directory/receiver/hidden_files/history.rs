@@ -187,7 +187,7 @@ impl CopyHistory {
         }
         match self.source {
             Some(_) if is_partial => {}
-            Some(source) => self.record.copied = source.stamp,
+            Some(source) => self.record.copied = updated(self.record.copied, source.stamp),
             None => self.record.copied.directory = OriginHash::default(),
         }
         self.store(false);
@@ -222,6 +222,19 @@ fn file_for(state_dir: &Path, dir: &Path) -> PathBuf {
     state_dir.join(IN_STATE).join(hashed(dir))
 }
 
+/// Returns the stamp of a copy after a complete transfer of `source`.
+fn updated(copied: SourceStamp, source: SourceStamp) -> SourceStamp {
+    let first_began = if copied.began == Timestamp::default() {
+        source.first_began
+    } else if copied.directory == source.directory {
+        copied.first_began
+    } else {
+        // The files that this transfer has not selected are still those of another directory.
+        Timestamp::default()
+    };
+    SourceStamp { first_began, ..source }
+}
+
 /// Returns a stamp that holds for the files of two copies.
 fn common_past(a: SourceStamp, b: SourceStamp) -> SourceStamp {
     let common = |a, b| if a == b { a } else { OriginHash::default() };
@@ -229,6 +242,7 @@ fn common_past(a: SourceStamp, b: SourceStamp) -> SourceStamp {
         directory: common(a.directory, b.directory),
         selection: common(a.selection, b.selection),
         began: a.began.min(b.began),
+        first_began: a.first_began.min(b.first_began),
         lacks_acls: a.lacks_acls && b.lacks_acls,
     }
 }

@@ -33,10 +33,12 @@ impl SourceStamp {
             selection.extend([0, depth as u8]);
             selection.extend(path.as_os_str().as_bytes());
         }
+        let began = clock::now();
         Self {
             directory: directory.unwrap_or_else(|| origin_mark(at.as_os_str().as_bytes())),
             selection: origin_mark(&selection),
-            began: clock::now(),
+            began,
+            first_began: began,
             lacks_acls: false,
         }
     }
@@ -49,16 +51,18 @@ impl HiddenChanges {
         let Some(changed) = file.changed else { return false };
         let modified = file.attributes.modified;
         let is_replaced = self.now.directory != self.copied.directory || self.is_recent(changed);
-
-        let is_recent = |time: Option<Timestamp>| time.is_some_and(|time| self.is_recent(time));
+        let was_compared = self.now.selection == self.copied.selection;
 
         // A time with a fraction belongs to one moment, so a recent one differs from the copy's. An
         // old one is rarely shared, and not worth reading every directory that has got an entry.
         if modified.nanoseconds != 0 {
-            return (is_replaced || is_recent(moves.likely)) && modified < self.copied.began;
+            // If the last transfer may have skipped the file, a move before it counts too.
+            let since = if was_compared { self.copied.began } else { self.copied.first_began };
+            let own_move = (changed != modified).then_some(changed);
+            let is_moved = own_move.max(moves.likely).is_some_and(|time| is_after(time, since));
+            return (is_replaced || is_moved) && modified < self.copied.began;
         }
-        let was_compared = self.now.selection == self.copied.selection;
-        is_replaced || !was_compared || is_recent(moves.possible)
+        is_replaced || !was_compared || moves.possible.is_some_and(|time| self.is_recent(time))
     }
 
     /// Returns whether the last transfer has seen that the `file` has no ACL. Asking the system
@@ -73,9 +77,14 @@ impl HiddenChanges {
 
     /// Returns whether a time of the file system can lie after the start of the last transfer.
     fn is_recent(&self, time: Timestamp) -> bool {
-        let resolution = if time.nanoseconds == 0 { COARSE_TIME } else { TICK };
-        nanoseconds(time) + resolution.as_nanos() as i128 > nanoseconds(self.copied.began)
+        is_after(time, self.copied.began)
     }
+}
+
+/// Returns whether a `time` of the file system can lie after a `moment` of the clock.
+fn is_after(time: Timestamp, moment: Timestamp) -> bool {
+    let resolution = if time.nanoseconds == 0 { COARSE_TIME } else { TICK };
+    nanoseconds(time) + resolution.as_nanos() as i128 > nanoseconds(moment)
 }
 
 /// The latest times at which a directory, or one between it and the root, can have been renamed.
@@ -117,11 +126,14 @@ mod tests {
 
     const FIXED: Timestamp = Timestamp { seconds: 1, nanoseconds: 0 };
     const OLD: Timestamp = Timestamp { seconds: 50, nanoseconds: 7 };
+    const BEFORE_COPY: Timestamp = Timestamp { seconds: 55, nanoseconds: 7 };
+    const LATER: Timestamp = Timestamp { seconds: 70, nanoseconds: 7 };
     const NEW: Timestamp = Timestamp { seconds: 150, nanoseconds: 7 };
     const COPIED: SourceStamp = SourceStamp {
         directory: [1; 16],
         selection: [1; 16],
         began: Timestamp { seconds: 100, nanoseconds: 0 },
+        first_began: Timestamp { seconds: 60, nanoseconds: 0 },
         lacks_acls: true,
     };
 
@@ -144,6 +156,10 @@ mod tests {
             ("a written file", COPIED, NEW, NEW, None, false),
             ("a fresh checkout", other_directory, NEW, NEW, None, false),
             ("a renamed file", COPIED, OLD, NEW, None, true),
+            ("a file that was renamed and compared", COPIED, OLD, LATER, None, false),
+            ("a file that was renamed and excluded", other_selection, OLD, LATER, None, true),
+            ("a restored file with new patterns", other_selection, OLD, BEFORE_COPY, None, false),
+            ("a written file with new patterns", other_selection, LATER, LATER, None, false),
         ] {
             let kind = EntryKind::File;
             let mut file = Status::from(Attributes { kind, len: 1, mode: 0, modified, id: (0, 0) });
