@@ -142,7 +142,7 @@ pub trait Vfs: Send + Sync + fmt::Debug + 'static {
 
     /// Creates a directory and its missing parents. Succeeds if the directory exists.
     ///
-    /// The created names are not durable; [`create_dir_all_durable`] also syncs them.
+    /// The created names are durable after [`sync_dir`](Self::sync_dir) of their parents.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
 
     /// Makes every earlier creation, rename and removal in directory `path` durable.

@@ -65,8 +65,9 @@ impl Cause {
     /// Returns the cause of a failure without details, as version 0.1.6 encodes it in the message.
     /// Without these, a rolling upgrade would break changes of the voters and the release of locks.
     pub(crate) fn in_message_of_0_1_6(code: Code, message: &str) -> Option<Self> {
-        use Code::{FailedPrecondition, Unavailable};
-        const SENTENCES: [(Code, &str, Cause); 7] = [
+        use Code::{DeadlineExceeded, FailedPrecondition, Unavailable};
+        const SENTENCES: [(Code, &str, Cause); 8] = [
+            (DeadlineExceeded, "no quorum confirmed the request", Cause::NoQuorum),
             (FailedPrecondition, "cannot be promoted until it has caught up", Cause::LearnerBehind),
             (
                 FailedPrecondition,
