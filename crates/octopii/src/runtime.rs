@@ -190,7 +190,7 @@ impl OctopiiRuntime {
     /// [`blocking_threads`](RuntimeOptions::blocking_threads), 64 by default. If about that many do
     /// so at once, no thread is left for the work that they wait for. After five seconds without a
     /// free thread, the handlers beyond half of that number panic, which fails their calls and
-    /// frees the runtime. The same holds for other tasks on this runtime, but not for blocking work.
+    /// frees the runtime. That holds for all tasks of this runtime, but not for blocking work.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
         let outer = Handle::try_current().ok();
         let is_nested = outer.is_some();

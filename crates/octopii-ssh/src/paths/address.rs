@@ -5,8 +5,6 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use crate::peer_name::PeerName;
-
 /// A path on a host that ssh reaches.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct HostPath {
@@ -64,11 +62,6 @@ impl HostPath {
     /// Returns the argument for ssh.
     pub fn login(&self) -> String {
         self.user.as_ref().map_or_else(|| self.host.clone(), |user| format!("{user}@{}", self.host))
-    }
-
-    /// Returns the name of this host and path in the output.
-    pub fn peer_name(&self) -> PeerName {
-        PeerName::host(self.to_string())
     }
 }
 
