@@ -60,7 +60,9 @@ impl HiddenChanges {
             let since = if was_compared { self.copied.began } else { self.copied.first_began };
             let own_move = (changed != modified).then_some(changed);
             let is_moved = own_move.max(moves.likely).is_some_and(|time| is_after(time, since));
-            return (is_replaced || is_moved) && modified < self.copied.began;
+            // Without that time, the skipped copy can be from another source directory.
+            let has_other_source = since == Timestamp::default();
+            return (is_replaced || is_moved || has_other_source) && modified < self.copied.began;
         }
         is_replaced || !was_compared || moves.possible.is_some_and(|time| self.is_recent(time))
     }
@@ -141,6 +143,7 @@ mod tests {
     fn only_files_whose_time_proves_nothing_are_hashed() {
         let other_directory = SourceStamp { directory: [2; 16], ..COPIED };
         let other_selection = SourceStamp { selection: [2; 16], ..COPIED };
+        let two_sources = SourceStamp { first_began: Timestamp::default(), ..other_selection };
         let unknown = SourceStamp::default();
 
         for (case, copied, modified, changed, moved, is_hashed) in [
@@ -159,6 +162,7 @@ mod tests {
             ("a file that was renamed and compared", COPIED, OLD, LATER, None, false),
             ("a file that was renamed and excluded", other_selection, OLD, LATER, None, true),
             ("a restored file with new patterns", other_selection, OLD, BEFORE_COPY, None, false),
+            ("a file that its new source has excluded", two_sources, OLD, OLD, None, true),
             ("a written file with new patterns", other_selection, LATER, LATER, None, false),
         ] {
             let kind = EntryKind::File;
