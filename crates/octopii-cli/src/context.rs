@@ -8,11 +8,11 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use octopii::identity::Identity;
-use octopii::internal::{client_bind_address, temporary_config, transfer_options};
+use octopii::internal::{client_bind_address, transfer_options};
 use octopii::network::EndpointSettings;
 use octopii::release::Releases;
 use octopii::rpc::Advice;
-use octopii::transfer::display_path;
+use octopii::transfer::{TransferOptions, display_path};
 use octopii::{
     Address, Client, Code, Config, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode,
     OctopiiRuntime,
@@ -167,12 +167,16 @@ impl CommandContext {
     ) -> Result<NodeBuilder, Failure> {
         let dir = tempfile::tempdir()
             .map_err(|e| Failure::failed(format!("cannot make a temporary directory: {e}")))?;
-        let mut config = temporary_config(dir.path(), bind, own);
-        config.identity = source.unwrap_or(config.identity);
-        config.transfer.min_free_space = min_free_space;
-        config.endpoint = self.endpoint.clone();
+        let config = Config {
+            bind,
+            identity: source.unwrap_or(IdentitySource::Identity(own)),
+            consensus: false,
+            transfer: TransferOptions { min_free_space, ..transfer_options() },
+            endpoint: self.endpoint.clone(),
+            ..Config::new(dir.path())
+        };
         self.dirs.push(dir);
-        Ok(self.links.restrict(OctopiiNode::builder(config)).temporary_data_dir().defer_sweeps())
+        Ok(OctopiiNode::builder(config).vfs(self.links.vfs()).temporary_data_dir().defer_sweeps())
     }
 
     fn client_config(&self) -> Config {

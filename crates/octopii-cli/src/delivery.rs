@@ -13,7 +13,8 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use octopii::network::ConnectError;
 use octopii::transfer::{Pairing, TransferPlan};
-use octopii::{Address, NodeId, OctopiiNode};
+use octopii::{Address, NodeId};
+use octopii_files::internal::FileNode;
 use octopii_send::internal::lost_host;
 use octopii_ssh::internal::{PeerName, STOPPED_AT_START, Session, SessionPlan, StopSignal};
 
@@ -39,7 +40,7 @@ pub(crate) enum Route {
 /// A started node, and the peers that it sends to or fetches from. End it with
 /// [`finish`](Self::finish).
 pub(crate) struct Delivery {
-    pub(crate) node: OctopiiNode,
+    pub(crate) node: FileNode,
     /// The peers, after their names in the output. The peer of a ticket is not known yet.
     pub(crate) peers: Vec<(PeerName, Address)>,
     pub(crate) output: Output,
@@ -76,7 +77,8 @@ impl Route {
         stop: StopSignal,
     ) -> Result<Delivery, Failure> {
         let Self::Hosts(hosts) = self else { return self.open(cx, stop).await };
-        let session = Session::start(&cx.runtime, hosts, cx.output.ssh_events(), &|it| it).await?;
+        let session =
+            Session::start(cx.runtime.executor(), hosts, cx.output.ssh_events(), &|it| it).await?;
         Ok(Delivery::over(session, cx.output, stop))
     }
 
@@ -91,19 +93,24 @@ impl Route {
             Self::Peers { peers, identity, id } => {
                 let builder = cx.temporary_node(peers, identity.as_deref(), *id)?;
                 let peers = peers.iter().map(|peer| (PeerName::node(peer), peer.clone())).collect();
-                Delivery::new(cx.start(builder).await?, peers, output, stop)
+                Delivery::new(cx.start(builder).await?.files(), peers, output, stop)
             }
             Self::Hosts(hosts) => {
-                let session =
-                    Session::open(&cx.runtime, hosts, output.ssh_events(), &mut stop, &|it| it)
-                        .await?;
+                let session = Session::open(
+                    cx.runtime.executor(),
+                    hosts,
+                    output.ssh_events(),
+                    &mut stop,
+                    &|it| it,
+                )
+                .await?;
                 Delivery::over(session, output, stop)
             }
             Self::Ticket(pairing_plan) => {
                 let pairing = stop
                     .guard("stopped before anything was sent", pin!(pairing_plan.pair(cx)))
                     .await??;
-                let delivery = Delivery::new(pairing.node().clone(), Vec::new(), output, stop);
+                let delivery = Delivery::new(pairing.node().files(), Vec::new(), output, stop);
                 Delivery { pairing: Some(pairing), ..delivery }
             }
         })
@@ -112,7 +119,7 @@ impl Route {
 
 impl Delivery {
     pub(crate) fn new(
-        node: OctopiiNode,
+        node: FileNode,
         peers: Vec<(PeerName, Address)>,
         output: Output,
         stop: StopSignal,
@@ -134,7 +141,7 @@ impl Delivery {
                 let host = self.session.as_ref().and_then(|session| session.host_at(addr));
                 host.and_then(|host| lost_host(host, addr)).map_or(Ok(addr), Err)
             }
-            None => self.node.connect(address).await.map(|peer| peer.addr()),
+            None => self.node.resolve(address).await,
         }));
         let resolved = self.stop.guard(advice, pin!(resolving)).await?;
         let mut peers = ResolvedPeers::default();

@@ -32,11 +32,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
-use octopii::internal::rules::{
+use octopii_transfer::internal::rules::{
     Decision, EntryFailure, EntryPlace, IncomingEntry, ManifestOrder, ReceiveRules, RestoredTimes,
     RuleSettings, SharedRoot, open_snapshot,
 };
-use octopii::transfer::{Digest, FailureCode, Refusal, TreeDestination, TreeOffer, display_path};
+use octopii_transfer::{Digest, FailureCode, Refusal, TreeDestination, TreeOffer, display_path};
 use octopii_vfs::{DirHandle, EntryKind, RealVfs, Status, Vfs};
 use parking_lot::Mutex;
 

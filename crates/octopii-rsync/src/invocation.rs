@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use octopii::OctopiiRuntime;
-use octopii::transfer::display_path;
 use octopii_ssh::internal::{self as ssh, StopSignal};
+use octopii_transfer::display_path;
+use octopii_transport::Executor;
 use parking_lot::Mutex;
 
 use self::output::Printer;
@@ -76,13 +76,13 @@ pub fn words() -> Option<Vec<OsString>> {
 
 /// Does what the arguments ask for, and prints to `streams`. `ssh_events` gets the news of a login.
 pub fn run<'a>(
-    runtime: &'a OctopiiRuntime,
+    executor: &'a Executor,
     words: &'a [OsString],
     streams: &'static dyn OutputStreams,
     ssh_events: ssh::EventCallback,
 ) -> LocalBoxFuture<'a, InvocationOutcome> {
     Box::pin(async move {
-        let mut run = Run::new(runtime, ssh_events);
+        let mut run = Run::new(executor, ssh_events);
         let ending = try_run(&mut run, words, streams).await.unwrap_or_else(|error| {
             // The error can be that the log cannot be opened.
             let mut messages = MessageWriter::open(&Options::of_log(words), streams)

@@ -18,6 +18,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii_transfer::internal::is_own_name;
 use octopii_vfs::{DirHandle, VfsDir};
 
 use self::backups::BackupLayer;
@@ -28,7 +29,6 @@ use self::redirect::StagingRedirect;
 use self::sparse::SparseLayer;
 use super::change::ChangeCallback;
 use super::options::Options;
-use octopii::internal::is_own_name;
 
 /// Start of the names of Octopii's own files, which are neither sent, backed up nor removed.
 const HIDDEN: &str = ".octopii-";

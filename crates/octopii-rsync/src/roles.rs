@@ -8,7 +8,7 @@ mod sender;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use octopii::internal::HashCache;
+use octopii_sha256::internal::HashCache;
 use octopii_vfs::DirHandle;
 use serde::{Deserialize, Serialize};
 
@@ -67,15 +67,16 @@ fn changes(events: &EventCallback) -> ChangeCallback {
 
 #[cfg(test)]
 mod tests {
-    use octopii::OctopiiRuntime;
     use octopii_ssh::internal::start_alone;
+    use octopii_transport::Executor;
 
     use super::*;
     use crate::options::Options;
 
-    #[test]
-    fn a_host_cannot_send_a_link_and_then_a_directory_through_it() {
-        let (dir, runtime) = (tempfile::tempdir().unwrap(), OctopiiRuntime::new(1));
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_host_cannot_send_a_link_and_then_a_directory_through_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let executor = Executor::new(tokio::runtime::Handle::current());
         let path = |name: &str| dir.path().join(name).into_os_string();
         for name in ["site", "victim"] {
             std::fs::create_dir(path(name)).unwrap();
@@ -86,25 +87,23 @@ mod tests {
             (Arc::new(Options::parse(&["-a".into()]).unwrap()), Arc::new(drop));
         let receiver =
             ReceivingEnd::new(&options, &[path("site/")], path("out").as_ref(), &events).unwrap();
-        runtime.block_on(Box::pin(async {
-            let (local, own) =
-                start_alone(&runtime, LONGEST_WAIT, &|it| receiver.install(it)).await.unwrap();
-            for (source, file_name) in [("link", receiver.file_name.clone()), ("site/", None)] {
-                let (options, events, sources) =
-                    (Arc::clone(&options), Arc::clone(&events), vec![path(source)]);
-                SendingEnd {
-                    options,
-                    sources,
-                    file_name,
-                    events,
-                    local: Some(Arc::new(LocalCopy::new())),
-                    retries: 0,
-                }
-                .run(local.node(), own)
-                .await;
+        let (local, own) =
+            start_alone(&executor, LONGEST_WAIT, &|it| receiver.install(it)).await.unwrap();
+        for (source, file_name) in [("link", receiver.file_name.clone()), ("site/", None)] {
+            let (options, events, sources) =
+                (Arc::clone(&options), Arc::clone(&events), vec![path(source)]);
+            SendingEnd {
+                options,
+                sources,
+                file_name,
+                events,
+                local: Some(Arc::new(LocalCopy::new())),
+                retries: 0,
             }
-            local.close().await;
-        }));
+            .run(local.node(), own)
+            .await;
+        }
+        local.close().await;
         assert!(dir.path().join("out").is_symlink() && !dir.path().join("victim/page").exists());
         assert!(receiver.defect.lock().is_some());
     }

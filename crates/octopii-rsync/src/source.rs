@@ -12,8 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
-use octopii::internal::ViewError;
-use octopii::transfer::{self};
+use octopii_transfer::internal::ViewError;
 use octopii_vfs::{
     Attributes, ExtendedAttributes, FileHandle, Names, OpenMode, Status, Timestamp, VfsDir,
 };
@@ -61,8 +60,11 @@ impl SourceView {
         }))
     }
 
-    pub(super) fn content(self: &Arc<Self>) -> transfer::Source {
-        transfer::Source::view(Arc::clone(self) as _, self.tree.common_base().unwrap_or_default())
+    pub(super) fn content(self: &Arc<Self>) -> octopii_files::internal::Source {
+        octopii_files::internal::Source::view(
+            Arc::clone(self) as _,
+            self.tree.common_base().unwrap_or_default(),
+        )
     }
 
     /// Returns whether there is nothing to send.

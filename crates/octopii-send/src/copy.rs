@@ -17,11 +17,10 @@ use std::pin::pin;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use octopii::TransferError;
-use octopii::internal::{WORTH_A_CHAIN, WORTH_A_CHUNK};
-use octopii::network::ConnectError;
-use octopii::transfer::display_path;
 use octopii_ssh::internal::{Error, ErrorKind, PeerName, STOPPED_AT_START, StopSignal};
+use octopii_transfer::internal::{WORTH_A_CHAIN, WORTH_A_CHUNK};
+use octopii_transfer::{TransferError, display_path};
+use octopii_transport::ConnectError;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
@@ -211,7 +210,7 @@ impl SendScheduler<'_> {
                 batch.end = arrived;
             }
             if batch.len() > 1 && takes_any_order.is_none() {
-                takes_any_order = Some(node.peer(addr).takes_any_order().await);
+                takes_any_order = Some(node.takes_any_order(addr).await);
             }
             if batch.len() > 1 && takes_any_order == Some(true) {
                 let record = |item, outcome| self.record(at, item, outcome);

@@ -5,10 +5,10 @@ pub(crate) mod groups;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use octopii::network::ConnectError;
-use octopii::transfer::TransferPlan;
-use octopii::{Address, OctopiiNode};
+use octopii_files::internal::FileNode;
 use octopii_ssh::internal::{PeerName, RemoteHost, SILENCE, Session};
+use octopii_transfer::TransferPlan;
+use octopii_transport::{Address, ConnectError};
 
 /// Time in which the remote side of a lost login gives up, and exits.
 const ORPHAN_LIFETIME: Duration = SILENCE.saturating_add(Duration::from_secs(5));
@@ -78,16 +78,13 @@ impl Destination {
     }
 
     /// Returns the address. That of a host name can change between two items.
-    pub(crate) async fn resolve(&self, node: &OctopiiNode) -> Result<SocketAddr, ConnectError> {
+    pub(crate) async fn resolve(&self, node: &FileNode) -> Result<SocketAddr, ConnectError> {
         match self {
             Self::Host(host) => match host.addr() {
                 Some(addr) => lost_host(host, addr).map_or(Ok(addr), Err),
                 None => Err(ConnectError::EndpointClosed),
             },
-            Self::Peer(_, address) => match address.ip() {
-                Some(addr) => Ok(addr),
-                None => node.connect(address).await.map(|peer| peer.addr()),
-            },
+            Self::Peer(_, address) => node.resolve(address).await,
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Why a job has failed.
 
-use octopii::Status;
-use octopii::transfer::PairingError;
+use octopii_rpc::Status;
 use octopii_ssh::internal::{Error, Stopped};
 
 /// Why a whole job has failed.
@@ -11,8 +10,6 @@ pub enum JobError {
     Failed(Error),
     /// The source of a release cannot be read.
     Source(Status),
-    /// The other side of a ticket has not come, or has left.
-    Pairing(PairingError),
     /// A switch has failed, and the hosts were to roll back.
     Rollout(FailedRollout),
 }

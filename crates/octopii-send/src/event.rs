@@ -4,9 +4,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use octopii::TransferError;
-use octopii::transfer::{Progress, TransferPlan, TreeReport};
 use octopii_ssh::internal::{Error, PeerName};
+use octopii_transfer::{Progress, TransferError, TransferPlan, TreeReport};
 
 use crate::outcome::PeerOutcome;
 use crate::outcome::summary::Summary;

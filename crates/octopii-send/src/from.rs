@@ -6,10 +6,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 
-use octopii::transfer::TransferPlan;
 use octopii_ssh::internal::{
     Error, ErrorKind, LoginBroker, Permits, STOPPED_AT_START, StopSignal, read_value, write_value,
 };
+use octopii_transfer::TransferPlan;
 use serde::de::DeserializeOwned;
 use tokio::io::DuplexStream;
 use tokio::sync::Mutex;

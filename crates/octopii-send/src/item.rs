@@ -5,14 +5,19 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
-use octopii::transfer::{Phase, Progress, Source, TransferPlan};
+use futures_util::FutureExt;
+use octopii_files::internal::Source;
 use octopii_ssh::internal::{Error, PeerName};
+use octopii_transfer::{Phase, Progress, TransferPlan};
 use parking_lot::Mutex;
+use std::cell::RefCell;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::event::{ProgressFn, TransferKind, TransferStart};
+use crate::event::{Event, ProgressFn, TransferKind, TransferStart};
 use crate::job::SendJob;
+use crate::outcome::summary::ItemResult;
+use crate::outcome::tally::ItemTally;
 use crate::outcome::{ByteCounts, PeerAnswer, PeerOutcome};
 use crate::plan::{SendItem, SendItemKind};
 
@@ -138,5 +143,21 @@ impl ByteCounter {
     /// Returns the counts of a peer, or zeroes if nothing was sent to it.
     fn of(&self, peer: SocketAddr) -> ByteCounts {
         self.0.lock().get(&peer).copied().unwrap_or_default()
+    }
+}
+
+impl SendJob<'_> {
+    /// Sends an item to one machine, and reports the result.
+    pub async fn send_to_one(self, item: &SendItem, addr: SocketAddr) -> ItemResult {
+        let label = PeerName::node(&addr.into());
+        let peers = [(label.clone(), addr)];
+        let to = ItemReceivers { peers: &peers, kind: TransferKind::Item };
+        let tally = RefCell::new(ItemTally::default());
+        let on_outcome = |_, outcome: PeerOutcome| {
+            self.emit(Event::Outcome { item, peer: &label, peers: 1, outcome: &outcome });
+            tally.borrow_mut().add(&label, &outcome.answer);
+        };
+        self.send(item, to, &on_outcome).boxed_local().await;
+        tally.into_inner().result(item)
     }
 }

@@ -1,6 +1,6 @@
 //! What all parts of a job share.
 
-use octopii::OctopiiNode;
+use octopii_files::internal::FileNode;
 
 use crate::event::{Event, Observer};
 use crate::plan::SendPlan;
@@ -9,7 +9,7 @@ use crate::plan::SendPlan;
 #[derive(Clone, Copy)]
 pub struct SendJob<'a> {
     /// The local node. A stop or a quorum can shut it down.
-    pub node: &'a OctopiiNode,
+    pub node: &'a FileNode,
     /// What to send.
     pub plan: SendPlan<'a>,
     /// Gets the events.

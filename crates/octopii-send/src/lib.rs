@@ -17,7 +17,6 @@ pub mod internal;
 mod item;
 mod job;
 mod outcome;
-mod paired;
 mod plan;
 mod release;
 mod run;

@@ -6,9 +6,8 @@ pub(crate) mod tally;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use octopii::TransferError;
-use octopii::transfer::{FailureCode, Progress, Receipt, SourceError, TreeReport};
 use octopii_ssh::internal::Error;
+use octopii_transfer::{FailureCode, Progress, Receipt, SourceError, TransferError, TreeReport};
 
 use crate::plan::SendItem;
 

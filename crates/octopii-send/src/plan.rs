@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use octopii::release::Batch;
-use octopii::transfer::{Source, TransferPlan};
+use octopii_files::internal::Source;
 use octopii_ssh::internal::Error;
+use octopii_transfer::TransferPlan;
+use octopii_transfer::internal::Batch;
 
 /// The sources of a job, and what happens with them.
 #[derive(Clone, Copy)]

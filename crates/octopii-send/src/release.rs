@@ -8,9 +8,10 @@ use std::net::SocketAddr;
 use std::pin::pin;
 
 use futures_util::future::join_all;
-use octopii::internal::direct::{History, RollbackTarget, Sender};
-use octopii::{Status, TransferError};
+use octopii_files::internal::direct::{History, RollbackTarget, Sender};
+use octopii_rpc::Status;
 use octopii_ssh::internal::{Error, PeerName, RemoteHost, STOPPED_AT_START, StopSignal};
+use octopii_transfer::TransferError;
 
 use self::switch::HostRollout;
 use crate::destination::{Destinations, describe_absent, lost_host};

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use octopii::transfer::TransferPlan;
+use octopii_transfer::TransferPlan;
 
 /// Maximum number of files at a time: half of what a receiver takes by default.
 pub(crate) const AT_ONCE: usize = 16;

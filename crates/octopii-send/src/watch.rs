@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::pin::pin;
 
 use futures_util::future::try_join_all;
-use octopii::Address;
-use octopii::transfer::{Watch, WatchEvent};
+use octopii_files::internal::{Watch, WatchEvent};
 use octopii_ssh::internal::{Error, PeerName, RemoteHost, STOPPED_AT_START, Session, StopSignal};
+use octopii_transport::Address;
 
 use crate::destination::groups::DestinationGrouper;
 use crate::destination::{Destinations, describe_absent};

@@ -13,7 +13,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use octopii::identity::Identity;
+use octopii_transport::Identity;
 use tokio::io::DuplexStream;
 
 pub use self::broker::LoginBroker;

@@ -8,8 +8,9 @@ use std::path::Path;
 use std::process::ExitStatus;
 use std::sync::Arc;
 
-use octopii::transfer::{FetchError, display_path, display_text};
-use octopii::{Code, Status, TransferError};
+use octopii_files::internal::FetchError;
+use octopii_rpc::{Code, Status};
+use octopii_transfer::{TransferError, display_path, display_text};
 use serde::{Deserialize, Serialize};
 
 use crate::peer_name::PeerName;
@@ -204,7 +205,7 @@ impl From<ListenError> for Error {
 
 #[cfg(test)]
 mod tests {
-    use octopii::network::ConnectError;
+    use octopii_transport::ConnectError;
 
     use super::*;
 
@@ -217,7 +218,7 @@ mod tests {
     #[test]
     fn a_host_is_named_in_the_words_of_the_library() {
         let (peer, reason) = (([127, 22, 0, 1], 4700).into(), "why".to_owned());
-        let refusal = octopii::transfer::Refusal::rejected("why");
+        let refusal = octopii_transfer::Refusal::rejected("why");
         let unreachable = TransferError::Connect(ConnectError::Unreachable(peer));
         for failure in [
             Error::from(TransferError::Refused { peer, refusal: refusal.clone() }),

@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use octopii::internal::time_on_slow_link;
-use octopii::network::Executor;
+use octopii_transport::Executor;
+use octopii_transport::internal::time_on_slow_link;
 use rustix::io::Errno;
 use tokio::io::BufReader;
 use tokio::sync::{Mutex, OnceCell};

@@ -13,9 +13,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use octopii::internal::BulkRoute;
-use octopii::network::Executor;
-use octopii::{Config, NodeBuilder};
+use octopii_files::internal::{FileNodeBuilder, FileNodeOptions};
+use octopii_transport::Executor;
+use octopii_transport::internal::BulkRoute;
 
 use self::login::{LoginOptions, LoginProgram};
 
@@ -29,7 +29,7 @@ pub trait Machine: Send + Sync {
     fn executor(&self) -> Executor;
 
     /// Returns a node with the socket and the disk of this machine.
-    fn node_builder(&self, config: Config) -> io::Result<NodeBuilder>;
+    fn node_builder(&self, options: FileNodeOptions) -> io::Result<FileNodeBuilder>;
 
     /// Returns how a node gets its bulk connections.
     fn bulk_route(&self) -> BulkRoute;

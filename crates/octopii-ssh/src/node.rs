@@ -8,11 +8,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use octopii::identity::Identity;
-use octopii::internal::{RefusingPolicy, Tunnels, temporary_config};
-use octopii::network::{Limits, Transport};
-use octopii::transfer::INBOX;
-use octopii::{NodeBuilder, OctopiiNode, OctopiiRuntime};
+use octopii_files::internal::{
+    FileNode, FileNodeBuilder, FileNodeOptions, RefusingPolicy, transfer_options,
+};
+use octopii_transfer::INBOX;
+use octopii_transport::internal::Tunnels;
+use octopii_transport::{ConnectError, EndpointOptions, Executor, Identity, Limits, Transport};
 use tempfile::TempDir;
 
 use super::error::Error;
@@ -28,31 +29,32 @@ pub(super) const NOT_REQUESTED: &str = "the command that opened the ssh connecti
 /// can supply both.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// A running node with its data directory. End it with [`close`](Self::close).
+/// A running node. End it with [`close`](Self::close).
 pub struct TemporaryNode {
-    node: OctopiiNode,
-    data_dir: Option<TempDir>,
+    node: FileNode,
+    /// Holds the state of transfers, if the user has no state directory.
+    state_dir: Option<TempDir>,
 }
 
 impl TemporaryNode {
     /// Returns the node.
-    pub fn node(&self) -> &OctopiiNode {
+    pub fn node(&self) -> &FileNode {
         &self.node
     }
 
     /// Shuts the node down, and then removes its directory.
     pub fn close(self) -> BoxFuture<'static, ()> {
-        let Self { node, data_dir } = self;
+        let Self { node, state_dir } = self;
         Box::pin(async move {
             node.shutdown().await;
             drop(node);
-            drop(data_dir);
+            drop(state_dir);
         })
     }
 }
 
 /// Gives a node its task.
-pub(super) type ConfigureNode<'a> = &'a dyn Fn(NodeBuilder) -> Result<NodeBuilder, Error>;
+pub(super) type ConfigureNode<'a> = &'a dyn Fn(FileNodeBuilder) -> Result<FileNodeBuilder, Error>;
 
 /// How a node reaches the other side.
 #[derive(Clone, Copy)]
@@ -69,50 +71,60 @@ pub(super) struct NodeNetworkConfig<'a> {
 
 /// Starts a node that refuses all files, unless `configure` gives it a task.
 pub(super) async fn start(
-    runtime: &OctopiiRuntime,
+    executor: &Executor,
     identity: Identity,
     network: NodeNetworkConfig<'_>,
     configure: ConfigureNode<'_>,
 ) -> Result<TemporaryNode, Error> {
     let NodeNetworkConfig { machine, bind, listens, tunnels, is_tcp, silence } = network;
-    let dir = private_dir()
-        .map_err(|e| Error::failed(format!("cannot make a temporary directory: {e}")))?;
-    let mut config = temporary_config(dir.path(), bind, identity);
-    config.transfer.offer_timeout = silence;
-    config.transfer.idle_timeout = config.transfer.idle_timeout.max(silence);
-    config.limits =
-        Limits { handshake_timeout: SILENCE, stream_header_timeout: silence, ..Limits::default() };
-    if !listens {
-        // Nobody can connect to the command.
-        config.limits.handshakes = 0;
+    let mut transfer = transfer_options();
+    transfer.offer_timeout = silence;
+    transfer.idle_timeout = transfer.idle_timeout.max(silence);
+    let mut state_dir = None;
+    if transfer.state_dir.is_none() {
+        let dir = private_dir()
+            .map_err(|e| Error::failed(format!("cannot make a temporary directory: {e}")))?;
+        transfer.state_dir = Some(dir.path().join("transfers"));
+        state_dir = Some(dir);
     }
-    // Without a state directory, the data directory holds the state of transfers. Otherwise, it can
-    // go now, and a killed process leaves nothing behind.
-    let needs_dir = config.transfer.state_dir.is_none();
+
+    let limits =
+        Limits { handshake_timeout: SILENCE, stream_header_timeout: silence, ..Limits::default() };
+    // A connection must survive until it has moved from UDP into the tunnel.
+    let mut endpoint =
+        EndpointOptions { bind, limits, idle_timeout: silence, ..EndpointOptions::default() };
+    if listens {
+        endpoint.connect_timeout = RELAY_TIMEOUT;
+    } else {
+        // Nobody can connect to the command.
+        endpoint.limits.handshakes = 0;
+    }
 
     // The ssh connection is the only fallback, so no host opens a further port by default.
-    config.endpoint.transport = if is_tcp { Transport::Tcp } else { Transport::Udp };
-    config.endpoint.tcp = is_tcp && listens;
-    // A connection must survive until it has moved from UDP into the tunnel.
-    config.endpoint.idle_timeout = Some(silence);
-    config.endpoint.connect_timeout = listens.then_some(RELAY_TIMEOUT);
-
-    let builder = machine.node_builder(config).map_err(Error::failed)?;
+    let transport = if is_tcp { Transport::Tcp } else { Transport::Udp };
+    let options = FileNodeOptions {
+        identity,
+        endpoint,
+        transport,
+        listens_on_tcp: is_tcp && listens,
+        transfer,
+    };
+    let builder = machine.node_builder(options).map_err(Error::failed)?;
     let builder = builder.tunnels(tunnels.clone());
     let builder = builder.defer_sweeps().resume_by_destination();
     let builder = builder
         .receive(INBOX, RefusingPolicy(NOT_REQUESTED))
         .receive_trees(INBOX, RefusingPolicy(NOT_REQUESTED));
-    let node = configure(builder)?.start(runtime).await.map_err(Error::failed)?;
-    Ok(TemporaryNode { node, data_dir: needs_dir.then_some(dir) })
+    let node = configure(builder)?.start(executor).await.map_err(Error::failed)?;
+    Ok(TemporaryNode { node, state_dir })
 }
 
 /// Opens a new connection through a tunnel. The caller limits the time.
-pub(super) async fn connect(node: &OctopiiNode, addr: SocketAddr) -> io::Result<()> {
+pub(super) async fn connect(node: &FileNode, addr: SocketAddr) -> io::Result<()> {
     loop {
-        match node.peer(addr).reconnect().await {
+        match node.endpoint().reconnect(addr).await {
             // The dial can wait behind the data of an older connection.
-            Err(octopii::network::ConnectError::Unreachable(_)) => {}
+            Err(ConnectError::Unreachable(_)) => {}
             outcome => return outcome.map(drop).map_err(io::Error::other),
         }
     }

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use octopii::network::ConnectError;
-use octopii::transfer::FetchError;
-use octopii::{Address, TransferError};
+use octopii_files::internal::FetchError;
+use octopii_transfer::TransferError;
+use octopii_transport::{Address, ConnectError};
 use serde::{Serialize, Serializer};
 
 /// A running node or an ssh host, as the user has typed it. In JSON, it is a string.

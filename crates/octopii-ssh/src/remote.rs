@@ -20,10 +20,11 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
-use octopii::internal::pipe::Pipe;
-use octopii::internal::{DatagramPath, Tunnels, direct, sweep_after_success};
-use octopii::transfer::{Digest, display_path};
-use octopii::{OctopiiNode, OctopiiRuntime};
+use octopii_files::internal::{FileNode, direct, sweep_after_success};
+use octopii_transfer::{Digest, display_path};
+use octopii_transport::Executor;
+use octopii_transport::internal::pipe::Pipe;
+use octopii_transport::internal::{DatagramPath, Tunnels};
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::task::JoinSet;
@@ -81,7 +82,7 @@ pub fn probe(sha256: Option<Digest>, file: Option<&Path>) -> Result<(), Error> {
 
 /// Serves a command on standard input and output, until it closes them.
 pub fn serve<'a>(
-    runtime: &'a OctopiiRuntime,
+    executor: &'a Executor,
     jobs: &'a dyn JobHandler,
 ) -> LocalBoxFuture<'a, Result<(), Error>> {
     Box::pin(async move {
@@ -90,7 +91,7 @@ pub fn serve<'a>(
         let stdout = take_stream(io::stdout()).and_then(Sender::from_owned_fd_unchecked);
         let stdin = Box::new(stdin.map_err(Error::failed)?);
         let stdout = Box::new(stdout.map_err(Error::failed)?);
-        RemoteSide { machine: this_machine(), runtime, jobs }.serve(stdin, stdout, stop).await
+        RemoteSide { machine: this_machine(), executor, jobs }.serve(stdin, stdout, stop).await
     })
 }
 
@@ -99,7 +100,7 @@ pub struct RemoteSide<'a> {
     /// The host.
     pub machine: Arc<dyn Machine>,
     /// Runs the node.
-    pub runtime: &'a OctopiiRuntime,
+    pub executor: &'a Executor,
     /// Does the tasks that have a job.
     pub jobs: &'a dyn JobHandler,
 }
@@ -177,7 +178,7 @@ struct HostLogin {
 /// connection ends, a later login takes over, or a signal arrives.
 async fn attend(
     machine: &dyn Machine,
-    node: &OctopiiNode,
+    node: &FileNode,
     request: &Request,
     started: Started,
     login: HostLogin,
@@ -246,7 +247,7 @@ async fn attend(
 
 /// Handles the messages of the command.
 struct MessageResponder {
-    node: OctopiiNode,
+    node: FileNode,
     tunnels: Tunnels,
     pipe: Arc<Pipe>,
     /// The address of the command's tunnel.
@@ -289,7 +290,7 @@ impl MessageResponder {
     /// Ends the connections of the command, which has gone with its ssh connection.
     fn end(self) {
         self.tunnels.mark_ended(self.command);
-        self.node.peer(self.command).disconnect();
+        self.node.endpoint().disconnect(self.command);
     }
 }
 

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, LocalBoxFuture};
-use octopii::identity::Identity;
-use octopii::internal::pipe::Pipe;
-use octopii::internal::{BulkRoute, MemoryLink, Tunnels, client_bind_address};
-use octopii::{Address, NodeBuilder, OctopiiNode, OctopiiRuntime};
+use octopii_files::internal::{FileNode, FileNodeBuilder, client_bind_address};
+use octopii_transport::internal::pipe::Pipe;
+use octopii_transport::internal::{BulkRoute, MemoryLink, Tunnels};
+use octopii_transport::{Address, Executor, Identity};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -61,14 +61,14 @@ impl Session {
     ///
     /// The local node refuses all files, unless `prepare` gives it a policy.
     pub fn open<'a>(
-        runtime: &'a OctopiiRuntime,
+        executor: &'a Executor,
         hosts: &'a SessionPlan,
         events: EventCallback,
         stop: &'a mut StopSignal,
-        prepare: &'a dyn Fn(NodeBuilder) -> NodeBuilder,
+        prepare: &'a dyn Fn(FileNodeBuilder) -> FileNodeBuilder,
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
-            let session = Self::start(runtime, hosts, events, prepare).await?;
+            let session = Self::start(executor, hosts, events, prepare).await?;
             let waited = stop.guard(STOPPED_AT_START, pin!(session.first_logins())).await;
             if let Err(error) = waited.map_err(Error::from).flatten() {
                 session.close().await;
@@ -80,10 +80,10 @@ impl Session {
 
     /// Like [`open`](Self::open), but waits for no login.
     pub fn start<'a>(
-        runtime: &'a OctopiiRuntime,
+        executor: &'a Executor,
         hosts: &'a SessionPlan,
         events: EventCallback,
-        prepare: &'a dyn Fn(NodeBuilder) -> NodeBuilder,
+        prepare: &'a dyn Fn(FileNodeBuilder) -> FileNodeBuilder,
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
             let authority = SessionAuthority::generate()?;
@@ -98,13 +98,13 @@ impl Session {
                 requests,
                 login_method: LoginMethod::Own(Box::new(logins)),
             };
-            Self::connect(runtime, hosts, setup, events, prepare).await
+            Self::connect(executor, hosts, setup, events, prepare).await
         })
     }
 
     /// Like [`start`](Self::start), on the source host of `send --from`. Its command logs in.
     pub fn start_delegated<'a>(
-        runtime: &'a OctopiiRuntime,
+        executor: &'a Executor,
         delegation: &'a Delegation,
         events: EventCallback,
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
@@ -118,16 +118,16 @@ impl Session {
             let login_method = LoginMethod::ThroughCommand(delegation.clone());
             let setup =
                 SessionSetup { identity, port: delegation.free_port(), requests, login_method };
-            Self::connect(runtime, &hosts, setup, events, &|builder| builder).await
+            Self::connect(executor, &hosts, setup, events, &|builder| builder).await
         })
     }
 
     async fn connect(
-        runtime: &OctopiiRuntime,
+        executor: &Executor,
         hosts: &SessionPlan,
         setup: SessionSetup,
         events: EventCallback,
-        prepare: &dyn Fn(NodeBuilder) -> NodeBuilder,
+        prepare: &dyn Fn(FileNodeBuilder) -> FileNodeBuilder,
     ) -> Result<Self, Error> {
         let SessionSetup { identity, port, requests, login_method } = setup;
 
@@ -145,7 +145,7 @@ impl Session {
             silence: hosts.silence,
         };
         let permit = |builder| Ok(prepare(hosts.links.restrict(builder)));
-        let local = node::start(runtime, identity, network, &permit).await?;
+        let local = node::start(executor, identity, network, &permit).await?;
         if hosts.transport == Transport::Auto {
             local.node().set_bulk_route(hosts.machine.bulk_route());
         }
@@ -213,7 +213,7 @@ impl Session {
     }
 
     /// Returns the local node.
-    pub fn node(&self) -> &OctopiiNode {
+    pub fn node(&self) -> &FileNode {
         &self.context.node
     }
 
@@ -286,9 +286,9 @@ impl Session {
 ///
 /// The copy survives a suspension of the process for `silence`.
 pub fn start_alone<'a>(
-    runtime: &'a OctopiiRuntime,
+    executor: &'a Executor,
     silence: Duration,
-    prepare: &'a dyn Fn(NodeBuilder) -> NodeBuilder,
+    prepare: &'a dyn Fn(FileNodeBuilder) -> FileNodeBuilder,
 ) -> LocalBoxFuture<'a, Result<(TemporaryNode, SocketAddr), Error>> {
     Box::pin(async move {
         let identity = SessionAuthority::generate()?.issue(node_id("local", b""))?;
@@ -299,8 +299,9 @@ pub fn start_alone<'a>(
         tunnels.open(own, Arc::new(Pipe::looped()));
         // A pipe without a connection replaces UDP, so the copy also works where sockets are
         // forbidden.
-        let permit =
-            |builder: NodeBuilder| Ok(prepare(builder.socket(Arc::new(Pipe::default()), [0; 32])));
+        let permit = |builder: FileNodeBuilder| {
+            Ok(prepare(builder.socket(Arc::new(Pipe::default()), [0; 32])))
+        };
         let network = NodeNetworkConfig {
             machine: &*this_machine(),
             bind,
@@ -309,7 +310,7 @@ pub fn start_alone<'a>(
             is_tcp: false,
             silence,
         };
-        let local = node::start(runtime, identity, network, &permit).await?;
+        let local = node::start(executor, identity, network, &permit).await?;
 
         local.node().set_bulk_route(BulkRoute::Memory(MemoryLink::default()));
         let connected = timeout(silence, node::connect(local.node(), own)).await;

@@ -7,7 +7,7 @@ use std::io::{self, Read};
 use std::pin::Pin;
 
 use futures_util::future::{BoxFuture, Either, select};
-use octopii::OctopiiNode;
+use octopii_files::internal::FileNode;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -98,7 +98,7 @@ impl StopSignal {
     /// remove its partial file.
     pub async fn guard_transfer<T>(
         &mut self,
-        node: &OctopiiNode,
+        node: &FileNode,
         message: &str,
         transfer: Pin<&mut dyn Future<Output = T>>,
     ) -> Result<T, Stopped> {
@@ -119,7 +119,7 @@ impl StopSignal {
 }
 
 /// Stops the transfers of `node` without a drain, and shuts it down.
-fn abort(node: &OctopiiNode) -> BoxFuture<'_, ()> {
+fn abort(node: &FileNode) -> BoxFuture<'_, ()> {
     node.abort_transfers();
     Box::pin(node.shutdown())
 }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use octopii::network::Executor;
+use octopii_transport::Executor;
 use tokio::sync::{Mutex, OnceCell};
 
 use self::binary::{

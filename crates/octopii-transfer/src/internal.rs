@@ -16,6 +16,7 @@ pub use crate::plan::{BUNDLE, FETCH, RELEASE, SNAPSHOT};
 pub use crate::protocol::name::is_own_name;
 pub use crate::receiver::write::protection::check_replaceable;
 pub use crate::reconnect::Reconnect;
+pub use crate::release_terms::{Batch, Content, check_name};
 pub use crate::sender::session::retry::Retry;
 
 pub mod sentences {

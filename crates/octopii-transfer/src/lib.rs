@@ -83,6 +83,7 @@ mod receipt;
 mod receiver;
 mod recent_addresses;
 mod reconnect;
+mod release_terms;
 mod sender;
 mod service;
 mod shared;

@@ -13,12 +13,13 @@ mod requests;
 mod store;
 
 use std::collections::VecDeque;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_files::internal::client_bind_address;
+use octopii_files::internal::releases::ReleaseTransfers;
 use octopii_macros::compile_once;
 use octopii_raft::internal::Proposer;
 use octopii_raft::internal::watch::Feed;
@@ -32,7 +33,6 @@ use tokio::time::Instant;
 
 use self::failover::RetryRule;
 pub use self::member_connections::deny_if_revoked;
-use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::service::QUERY;
 use crate::service::renewals::LeaseRenewalBatcher;
 use crate::{Config, OctopiiRuntime, method_classes};
@@ -320,29 +320,6 @@ impl Client {
     fn prefer(&self, node: Address) {
         *self.answered.lock() = Some(node);
     }
-}
-
-/// Returns a local address for a client that dials only `addresses`. The port is 0, so the system
-/// chooses a free one. The IP address is a loopback address if all of `addresses` are.
-pub fn client_bind_address<A: Clone + Into<Address>>(addresses: &[A]) -> SocketAddr {
-    let addresses: Vec<Address> = addresses.iter().cloned().map(Into::into).collect();
-    let every = |is: fn(SocketAddr) -> bool| addresses.iter().all(|a| a.ip().is_some_and(is));
-    let ip: IpAddr = if every(|a| a.is_ipv4() && a.ip().is_loopback()) {
-        Ipv4Addr::LOCALHOST.into()
-    } else if every(|a| a.is_ipv6() && a.ip().is_loopback()) {
-        Ipv6Addr::LOCALHOST.into()
-    } else if every(|a| a.is_ipv4()) || !has_ipv6() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        // `::` reaches both address families. A host name may resolve to either of them.
-        Ipv6Addr::UNSPECIFIED.into()
-    };
-    SocketAddr::new(ip, 0)
-}
-
-/// Returns whether this machine supports IPv6.
-pub fn has_ipv6() -> bool {
-    std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
 }
 
 pub(crate) fn no_answer(node: &Address) -> Status {

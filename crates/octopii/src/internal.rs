@@ -1,6 +1,10 @@
 //! Items for the other crates of Octopii. They are no part of the API, and can change with every
 //! version.
 
+pub use octopii_files::internal::{
+    Download, ECHO, RefusingPolicy, client_bind_address, has_ipv6, replace_tilde,
+    sweep_after_success, transfer_options, xdg_dir,
+};
 pub use octopii_raft::internal::releases::check_name;
 pub use octopii_raft::internal::{BackupMark, Survey};
 pub use octopii_rpc::internal::{Cause, LocalCall, METHODS, describe};
@@ -24,36 +28,20 @@ pub use octopii_vfs::internal::{
 pub use octopii_wal::internal::inspect;
 
 pub use crate::certificates::renewal::follow_renewals;
-pub use crate::client::{client_bind_address, deny_if_revoked, has_ipv6};
+pub use crate::client::deny_if_revoked;
 #[cfg(feature = "fuzzing")]
 pub use crate::cluster::backup_file::parse_backup;
 pub use crate::cluster::restore::{restored_mark, unrestored_versions};
 pub use crate::config::load::load_file_alone;
 #[cfg(feature = "fuzzing")]
 pub use crate::config::parse_values;
-pub use crate::config::value::{format_size, replace_tilde};
+pub use crate::config::value::format_size;
 pub use crate::config::variables::{Misspelling, find_misspelt_variable};
 pub use crate::config::{expand_home, parse_list};
 pub use crate::data_dir::identity_files::{read_authority, read_external};
-pub use crate::data_dir::local_authority::{local_authority, xdg_dir};
-#[cfg(feature = "fuzzing")]
-pub use crate::fetch::fuzzing;
-pub use crate::fetch::sharing::download::Download;
+pub use crate::data_dir::local_authority::local_authority;
 pub use crate::metrics::verdict::Verdict;
 pub use crate::node::guest::Guest;
 pub use crate::release::held::{HeldVersion, Listed};
-#[cfg(feature = "fuzzing")]
-pub use crate::release::local::manifest::parse_manifest;
-pub use crate::release::local::site::MARKER as RELEASE_MARKER;
 pub use crate::release::switch::RolledBack;
-pub use crate::service::ECHO;
 pub use crate::service::health::Report;
-pub use crate::temporary::{
-    RefusingPolicy, sweep_after_success, temporary_config, transfer_options,
-};
-
-pub mod direct {
-    //! Releases without a cluster, for `octopii send --release`.
-
-    pub use crate::release::direct::{History, RollbackTarget, Sender, finish_switch, serve};
-}

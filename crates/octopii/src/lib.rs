@@ -101,8 +101,6 @@ mod cluster;
 mod config;
 mod data_dir;
 mod error;
-mod expected_transfers;
-mod fetch;
 #[doc(hidden)]
 pub mod internal;
 #[cfg(doctest)]
@@ -114,7 +112,6 @@ mod replicated;
 mod restored;
 mod runtime;
 mod service;
-mod temporary;
 pub mod testing;
 
 pub use bytes::Bytes;

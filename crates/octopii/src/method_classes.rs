@@ -6,7 +6,6 @@ use octopii_transport::Endpoint;
 use octopii_transport::internal::WorkClass;
 
 use crate::certificates::{http_tokens, issuing, revocation, rotation};
-use crate::fetch::{message, pull};
 use crate::release::protocol;
 use crate::service::{self, commands, health, renewals, streams};
 
@@ -18,7 +17,6 @@ pub(crate) fn class_of(method: &str) -> WorkClass {
         commands::PROPOSE_AFTER | commands::PROPOSE_TYPED => WorkClass::Store,
         commands::POSITION | commands::AGREED_TYPES => WorkClass::Store,
 
-        pull::PULL | pull::PULL_CHANGING | message::LIST => WorkClass::Fetch,
         streams::LIST | streams::LIST_FIRST => WorkClass::Fetch,
         streams::BACKUP | streams::BACKUP_DOUBTFUL | protocol::ARCHIVE => WorkClass::Fetch,
 
@@ -28,7 +26,7 @@ pub(crate) fn class_of(method: &str) -> WorkClass {
 
         renewals::RENEW => WorkClass::Renewal,
 
-        service::STATUS | service::FORMATION | service::CHECK_STORE => WorkClass::Control,
+        service::FORMATION | service::CHECK_STORE => WorkClass::Control,
         service::INCARNATIONS | service::MEMBER | service::SURVEY => WorkClass::Control,
         service::QUORUM | service::CHECK_COMMIT | service::FORCE_REMOVAL => WorkClass::Control,
         health::HEALTH | health::FAULTS | health::MEMBER_FAULTS => WorkClass::Control,
@@ -38,7 +36,7 @@ pub(crate) fn class_of(method: &str) -> WorkClass {
         http_tokens::CREATE | http_tokens::LIST | http_tokens::REVOKE => WorkClass::Control,
         _ if issuing::ADMINISTRATION.contains(&method) => WorkClass::Control,
 
-        _ => WorkClass::Application,
+        _ => octopii_files::internal::class_of(method),
     }
 }
 

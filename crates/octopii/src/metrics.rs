@@ -189,7 +189,7 @@ impl OctopiiNode {
             started: parts.started,
             connections: self.connections(),
             calls: parts.server.stats(),
-            transfers: parts.transfer.stats(),
+            transfers: parts.files.transfer.stats(),
             bulk_tcp_sent: bulk.sent,
             bulk_tcp_received: bulk.received,
             bulk_tcp_fallbacks: bulk.fallbacks,
@@ -286,7 +286,7 @@ impl OctopiiNode {
         let wal = self.wal().cloned();
         let turn = Arc::clone(&self.parts.measuring_disk);
         let executor = self.executor().for_class(WorkClass::Control);
-        let transfer = self.parts.transfer.clone();
+        let transfer = self.parts.files.transfer.clone();
         let measuring = async move {
             // A disk that hangs occupies one thread, not one for each call.
             let turn = turn.lock_owned().await;

@@ -14,11 +14,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use octopii_files::internal::{
+    CLOSE_TIMEOUT, DRAIN_TIMEOUT, FileNode, FileServices, NodeOwner, ShareServer,
+};
 use octopii_macros::compile_once;
 use octopii_raft::internal::watch::{Feed, WatchPublisher};
 use octopii_raft::{BootstrapError, Consensus, ConsensusError};
 use octopii_rpc::{Client as RpcClient, Messenger, Server};
-use octopii_transfer::Transfer as TransferService;
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, Endpoint, Executor, NodeId, PeerStats};
 use octopii_wal::WriteAheadLog;
@@ -28,10 +31,7 @@ use tokio::task::AbortHandle;
 pub use self::builder::NodeBuilder;
 use crate::certificates::rotation::IdentityRotator;
 use crate::data_dir::DataDir;
-use crate::fetch::receiver::FetchReceiver;
-use crate::fetch::sharing::serve::ShareServer;
 use crate::node::inbox::Inbox;
-use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::release::replicator::ReleaseReplicator;
 use crate::service::renewals::LeaseRenewalBatcher;
 use crate::{Config, OctopiiRuntime};
@@ -81,18 +81,14 @@ pub(crate) struct NodeParts {
     pub(crate) joined: JoinOutcomeReceiver,
     /// The part of a member in releases, with its task.
     pub(crate) replicator: Option<(Arc<ReleaseReplicator>, AbortHandle)>,
-    pub(crate) transfers: ReleaseTransfers,
     pub(crate) server: Server,
-    pub(crate) shares: Arc<ShareServer>,
     /// For the watches of this node's own handles.
     pub(crate) feed: Feed,
     pub(crate) publisher: Option<WatchPublisher>,
     pub(crate) consensus: Option<Consensus>,
     pub(crate) messenger: Messenger,
-    pub(crate) rpc: RpcClient,
-    pub(crate) transfer: TransferService,
+    pub(crate) files: FileServices,
     pub(crate) inbox: Arc<Inbox>,
-    pub(crate) fetch_receiver: FetchReceiver,
     pub(crate) renewals: LeaseRenewalBatcher,
     wal: Option<WriteAheadLog>,
     /// The same log for the application, with the topic of consensus protected.
@@ -112,6 +108,19 @@ impl Drop for NodeParts {
         // Request handlers hold handles to the endpoint, and live as long as the connection of a
         // peer. Without this call, the endpoint would never close.
         self.endpoint.close_now();
+    }
+}
+
+impl NodeOwner for NodeParts {
+    fn services(&self) -> &FileServices {
+        &self.files
+    }
+
+    fn stop(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        let node = OctopiiNode { parts: self };
+        Box::pin(async move {
+            node.parts.stopped.get_or_init(|| node.stop()).await;
+        })
     }
 }
 
@@ -157,11 +166,10 @@ impl OctopiiNode {
         self.data_dir().join("inbox")
     }
 
-    /// Waits until a [`shutdown`](Self::shutdown) has ended all calls and transfers, and begins to
-    /// close the connections. Cancel-safe.
+    /// Returns the handle through which copies use this node.
     #[doc(hidden)]
-    pub fn disconnecting(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.parts.endpoint.closed()
+    pub fn files(&self) -> FileNode {
+        FileNode::new(self.parts.clone())
     }
 
     /// Replaces the route that the settings have selected for bulk connections.
@@ -180,16 +188,7 @@ impl OctopiiNode {
     /// Returns the service for transfers.
     #[doc(hidden)]
     pub fn transfer_service(&self) -> &octopii_transfer::Transfer {
-        &self.parts.transfer
-    }
-
-    /// Stops all transfers now, before a [`shutdown`](Self::shutdown) that would let them finish.
-    /// Neither this node nor its peers begin another removal or replacement. Partial files stay,
-    /// unlike those of a dropped transfer.
-    #[doc(hidden)]
-    pub fn abort_transfers(&self) {
-        self.parts.transfer.abort();
-        self.connections().iter().for_each(|peer| self.parts.endpoint.disconnect(peer.remote));
+        &self.parts.files.transfer
     }
 
     /// Returns statistics of every open connection.
@@ -199,7 +198,7 @@ impl OctopiiNode {
 
     /// Returns the RPC client.
     pub fn rpc(&self) -> &RpcClient {
-        &self.parts.rpc
+        &self.parts.files.rpc
     }
 
     /// Returns the executor that runs the work of this node.
@@ -231,16 +230,7 @@ impl OctopiiNode {
     /// on the [`executor`](Self::executor).
     #[compile_once]
     pub async fn shutdown(&self) {
-        let node = self.clone();
-        let stopping = async move {
-            node.parts.stopped.get_or_init(|| node.stop()).await;
-        };
-        // Any other error means that the runtime has ended, and the node with it.
-        if let Err(error) = self.executor().spawn(stopping).await
-            && error.is_panic()
-        {
-            std::panic::resume_unwind(error.into_panic());
-        }
+        self.files().shutdown().await;
     }
 
     async fn stop(&self) {
@@ -257,7 +247,7 @@ impl OctopiiNode {
         if cut_off > 0 && !self.parts.releasable.is_closed() {
             // A handler is dropped with its connection. Its lock can be released only while
             // consensus runs, which dials again.
-            self.parts.transfer.drain(DRAIN_TIMEOUT).await;
+            self.parts.files.transfer.drain(DRAIN_TIMEOUT).await;
             self.connections().iter().for_each(|peer| self.parts.endpoint.disconnect(peer.remote));
             releases = &self.parts.releasable;
         }
@@ -265,7 +255,7 @@ impl OctopiiNode {
         if let Some(consensus) = &self.parts.consensus {
             consensus.shutdown().await;
         }
-        self.parts.transfer.drain(DRAIN_TIMEOUT).await;
+        self.parts.files.transfer.drain(DRAIN_TIMEOUT).await;
         self.parts.endpoint.close(CLOSE_TIMEOUT).await;
         close(self.executor(), self.parts.wal.as_ref()).await;
         self.parts.data_dir.release(self.executor(), DISK_TIMEOUT).await;
@@ -291,11 +281,7 @@ impl OctopiiNode {
     }
 
     pub(crate) fn share_server(&self) -> &Arc<ShareServer> {
-        &self.parts.shares
-    }
-
-    pub(crate) fn release_transfers(&self) -> &ReleaseTransfers {
-        &self.parts.transfers
+        &self.parts.files.shares
     }
 
     fn call_timeout(&self) -> Duration {
@@ -330,16 +316,9 @@ fn is_reachable_at(local: SocketAddr, listed: &Address, advertised: Option<&Addr
 const NO_CONSENSUS: &str =
     "this node was configured without consensus: reach the cluster through a `Client`";
 
-/// Time for incoming transfers to end. Later ones are interrupted and can be sent again.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Time to release the locks that were dropped. After that, they end with their leases.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time for writes in progress to end. After that, `shutdown` returns although the directory is
 /// still in use.
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Time for peers to confirm the end of their connections. A peer that responds needs one round
-/// trip.
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);

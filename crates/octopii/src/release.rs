@@ -16,10 +16,9 @@
 //! # }
 //! ```
 
-// `local` has the versions on one disk, and `exchange` moves them between machines. Neither knows
-// consensus. `protocol` and `requests` connect a client with the `replicator` of a member.
-// The other modules are the API. The records are in
-// `kv/releases` of `octopii-raft`.
+// `octopii-files` has the versions on one disk, and moves them between machines. `protocol` and
+// `requests` connect a client with the `replicator` of a member. The other modules are the API. The
+// records are in `kv/releases` of `octopii-raft`.
 //
 // The *head* of a record is the version that followers switch to, and a *staged* one is only
 // fetched and checked. An *order* is a put, use or undo that sets one of them, or that begins or
@@ -28,13 +27,9 @@
 pub(crate) mod backup;
 mod copies;
 mod delay;
-pub(crate) mod direct;
-pub(crate) mod exchange;
 mod follow;
 mod handle;
 pub(crate) mod held;
-mod hook;
-pub(crate) mod local;
 pub(crate) mod metrics;
 pub(crate) mod protocol;
 mod put;
@@ -44,13 +39,13 @@ mod status;
 pub(crate) mod switch;
 mod wait;
 
+pub use octopii_files::internal::releases::Installed;
 pub use octopii_raft::internal::releases::{Batch, RolloutState};
 
 pub use self::copies::Finding;
 pub use self::delay::Delay;
 pub use self::follow::{Follow, FollowEvent};
 pub use self::handle::Releases;
-pub use self::hook::Installed;
 pub use self::put::{Published, Put};
 pub use self::status::{Follower, Release, RollbackState, Rollout, Version};
 pub use self::switch::SwitchOptions;

@@ -7,13 +7,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii_files::internal::releases::move_versions;
 use octopii_transport::{ClusterAuthority, Endpoint, Revocation, RevocationSubject};
 use octopii_vfs::Vfs;
 use octopii_vfs::internal::{read_file, write_file_durable};
 
 use crate::certificates::{control_executor, now, revocation};
 use crate::error::{DataDirError, io_error};
-use crate::release::local::archive::move_versions;
 
 const FILE: &str = "restored";
 

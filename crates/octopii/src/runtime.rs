@@ -257,7 +257,9 @@ impl OctopiiRuntime {
         }
     }
 
-    pub(crate) fn executor(&self) -> &Executor {
+    /// Returns the executor for the work of a node.
+    #[doc(hidden)]
+    pub fn executor(&self) -> &Executor {
         &self.executor
     }
 }

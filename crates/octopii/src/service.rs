@@ -5,7 +5,6 @@ pub(crate) mod builtins;
 pub(crate) mod commands;
 pub(crate) mod health;
 pub(crate) mod renewals;
-pub(crate) mod slots;
 pub(crate) mod streams;
 
 use std::collections::BTreeMap;
@@ -14,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
+pub(crate) use octopii_files::internal::STATUS;
 use octopii_raft::internal::watch::WatchPublisher;
 use octopii_raft::internal::{Formation, StoreCaller, Survey};
 use octopii_raft::internal::{MembershipChange as LeaderChange, StateLoss, no_quorum};
@@ -31,8 +31,6 @@ use serde::{Deserialize, Serialize};
 
 use self::builtins::BuiltinRouter;
 
-/// Method that returns its request. Use it to check a connection or to measure the round trip.
-pub const ECHO: &str = "octopii.echo";
 /// Proposes a command that a client has numbered. The client may send it to several nodes.
 pub(crate) const PROPOSE_NUMBERED: &str = "octopii.propose_numbered";
 pub(crate) const QUERY: &str = "octopii.query";
@@ -43,7 +41,6 @@ pub(crate) const QUORUM: &str = "octopii.quorum";
 pub(crate) const CHECK_STORE: &str = "octopii.check_store";
 /// Returns the [`Formation`] of the node's cluster. Needs no quorum.
 pub(crate) const FORMATION: &str = "octopii.formation";
-pub(crate) const STATUS: &str = "octopii.status";
 pub(crate) const MEMBER: &str = "octopii.member";
 /// Removes a member, and gives its vote to an optional successor, even if only diverged voters
 /// remain.
@@ -52,8 +49,6 @@ pub(crate) const INCARNATIONS: &str = "octopii.incarnations";
 pub(crate) const CHECK_COMMIT: &str = "octopii.check_commit";
 /// Lets the members probe each other, and returns the [`Survey`]. Needs no quorum.
 pub(crate) const SURVEY: &str = "octopii.cluster_survey";
-/// Returns whether the inbox takes the files of one sender at the same time, and in any order.
-pub(crate) const ANY_ORDER: &str = "octopii.any_order";
 
 /// Time for a joining node to name its port.
 const CALLER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -206,10 +201,6 @@ pub(crate) fn register(
             true,
         )
         .describe_response::<NodeStatus>(STATUS);
-    router
-        .require(ECHO, Right::Connect)
-        .register_raw(ECHO, |_: Context, body: Bytes| async move { Ok(body) })
-        .describe(ECHO, "(bytes) -> bytes", "Returns the request.", true);
     let Some((consensus, publisher)) = consensus.cloned().zip(publisher) else { return };
     commands::register(router, &consensus);
     renewals::register(router, &consensus);

@@ -26,13 +26,12 @@
 //! [`TreePolicy`] with [`NodeBuilder`](crate::NodeBuilder) to decide otherwise.
 
 mod methods;
-mod options;
 mod pairing;
-mod send;
-mod setters;
-mod source;
-mod watch;
 
+pub use octopii_files::internal::{
+    All, Fetch, FetchError, FetchEvent, FetchWatch, Fetched, One, SendToAll, SharedFile,
+    SharedFiles, SharedKind, SharedPath, Source, Transfer, Watch, WatchEvent,
+};
 pub use octopii_transfer::{
     AckLevel, Acknowledgement, ChunkSource, Depth, Destination, Digest, EntryError, EntryOutcome,
     Exclude, Existing, FailedEntry, FailureCode, FailureReason, InboxPolicy, Location, NotADigest,
@@ -44,14 +43,5 @@ pub use octopii_transfer::{
 };
 pub use octopii_transport::{Ticket, TicketError, TicketUse};
 
-pub use self::options::{All, One, SendToAll, Transfer};
 pub use self::pairing::{Pairing, PairingError, PairingOptions};
-pub use self::source::Source;
-pub use self::watch::{Watch, WatchEvent};
-pub use crate::fetch::error::FetchError;
-pub use crate::fetch::list::SharedFiles;
-pub use crate::fetch::message::{SharedFile, SharedKind};
-pub use crate::fetch::request::{Fetch, Fetched};
-pub use crate::fetch::sharing::shares::SharedPath;
-pub use crate::fetch::watch::{FetchEvent, FetchWatch};
 pub use crate::node::inbox::INBOX;

@@ -9,5 +9,5 @@ use octopii_fuzz::LimitedAllocator;
 static ALLOCATOR: LimitedAllocator = LimitedAllocator;
 
 fuzz_target!(|data: &[u8]| {
-    octopii::internal::fuzzing::decode_fetch_message(data);
+    octopii_files::internal::fuzzing::decode_fetch_message(data);
 });

@@ -10,7 +10,7 @@ static ALLOCATOR: LimitedAllocator = LimitedAllocator;
 
 fuzz_target!(|data: &[u8]| {
     // A manifest without its last byte ends inside an entry, or inside its first eight bytes.
-    if octopii::internal::parse_manifest(data).is_some() {
-        assert_eq!(octopii::internal::parse_manifest(&data[..data.len() - 1]), None);
+    if octopii_files::internal::releases::parse_manifest(data).is_some() {
+        assert_eq!(octopii_files::internal::releases::parse_manifest(&data[..data.len() - 1]), None);
     }
 });

@@ -16,6 +16,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         manifest.extend((entry.len() as u32).to_le_bytes());
         manifest.extend(entry);
     }
-    assert_eq!(octopii::internal::parse_manifest(&manifest), Some(3));
+    assert_eq!(octopii_files::internal::releases::parse_manifest(&manifest), Some(3));
     Ok(std::fs::write(corpus.join("0"), manifest)?)
 }

@@ -78,7 +78,7 @@ pub(crate) async fn run(cx: &mut CommandContext, mut args: RecvArgs) -> Result<(
     };
     if outcome.is_ok() {
         for node in &cx.nodes {
-            sweep_after_success(node, 1).await;
+            sweep_after_success(&node.files(), 1).await;
         }
     }
     cx.close().await;

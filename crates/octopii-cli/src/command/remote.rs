@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
-use octopii::{NodeBuilder, OctopiiNode};
+use octopii_files::internal::{FileNode, FileNodeBuilder};
 use octopii_rsync::internal as rsync;
 use octopii_ssh::internal::remote::{self, AfterSwitch, JobHandler};
 use octopii_ssh::internal::{Delegation, OTHER_VERSION_EXIT, REMOTE_OUTPUT};
@@ -33,7 +33,7 @@ pub(crate) async fn run(
     if args.probe {
         remote::probe(args.sha256, args.file.as_deref())?;
     } else {
-        remote::serve(&cx.runtime, &HostJobs { send }).await?;
+        remote::serve(cx.runtime.executor(), &HostJobs { send }).await?;
     }
     Ok(())
 }
@@ -46,9 +46,9 @@ impl JobHandler for HostJobs {
     fn serve_rsync(
         &self,
         job: &[u8],
-        builder: NodeBuilder,
-        node: Arc<OnceLock<OctopiiNode>>,
-    ) -> (NodeBuilder, String) {
+        builder: FileNodeBuilder,
+        node: Arc<OnceLock<FileNode>>,
+    ) -> (FileNodeBuilder, String) {
         rsync::serve(job, builder, node)
     }
 

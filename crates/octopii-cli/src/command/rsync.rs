@@ -16,7 +16,7 @@ pub(crate) async fn run(cx: &CommandContext, words: Vec<OsString>) -> Result<(),
 
     // The output is that of rsync. A bar leaves nothing behind, and explains a slow first run.
     let ssh_events = cx.output.ssh_events_with_bars(ProgressBars::new(cx.output.quiet(false)));
-    let text = match rsync::run(&cx.runtime, &words, &StandardStreams, ssh_events).await {
+    let text = match rsync::run(cx.runtime.executor(), &words, &StandardStreams, ssh_events).await {
         InvocationOutcome::Code(code) => return Failure::reported(code),
         InvocationOutcome::Help => help::of_own_parser("rsync", &rsync::usage()),
         InvocationOutcome::Version => rsync::version(env!("OCTOPII_VERSION")),

@@ -1,6 +1,7 @@
 //! `octopii send`. The crate `octopii-send` runs the plan, and these modules print its events.
 
 pub(crate) mod from;
+mod paired;
 mod printer;
 mod release;
 mod summary;
@@ -14,7 +15,6 @@ use crate::context::CommandContext;
 use crate::delivery::{Delivery, Route};
 use crate::exit::Failure;
 use crate::plan::{Plan, PushContent, surprises, to_all};
-use crate::ticket;
 
 pub(crate) async fn run(
     cx: &mut CommandContext,
@@ -38,21 +38,20 @@ async fn deliver(
     let printer = EventPrinter::new(*output, node, plan);
     let job = SendJob { node, plan: plan.for_engine(), observer: &printer };
     let outcome = if let (Route::Ticket(ticket), Some(pairing)) = (&plan.route, pairing) {
-        job.run_paired(pairing, stop, ticket.serves_many()).await
+        paired::run(job, pairing, stop, ticket.serves_many()).boxed_local().await
     } else {
         let to = session.as_ref().map_or(Destinations::Peers(peers), Destinations::Hosts);
-        job.run(to, stop, resumption).await
+        job.run(to, stop, resumption).await.map_err(describe)
     };
 
     drop(printer);
-    delivery.finish(outcome.map_err(describe)).await
+    delivery.finish(outcome).await
 }
 
 fn describe(error: JobError) -> Failure {
     match error {
         JobError::Failed(error) => error,
         JobError::Source(status) => status.into(),
-        JobError::Pairing(error) => ticket::failure(error),
         JobError::Rollout(rollout) => release::describe(&rollout),
     }
 }

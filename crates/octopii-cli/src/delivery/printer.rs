@@ -10,7 +10,8 @@ use octopii::transfer::{
     EntryOutcome, FailedEntry, FailureReason, Fetched, Location, ReceivedChunk, ReceivedTree,
     TransferPlan, TreeReport, Warning, WarningKind, display_path,
 };
-use octopii::{OctopiiNode, Receipt, TransferError};
+use octopii::{Receipt, TransferError};
+use octopii_files::internal::FileNode;
 use octopii_send::internal::{ByteCounts, is_skipped};
 use octopii_ssh::internal::PeerName;
 use serde_json::{Value, json};
@@ -26,7 +27,7 @@ const MAX_SHOWN: usize = 20;
 pub(crate) struct ResultPrinter<'a> {
     pub(crate) output: Output,
     /// The sending node, and the address of the peer. `None` if no transfer has begun.
-    pub(crate) connection: Option<(&'a OctopiiNode, SocketAddr)>,
+    pub(crate) connection: Option<(&'a FileNode, SocketAddr)>,
     pub(crate) path: &'a Path,
     /// Whether the command sends more than one item. Lines then contain the path.
     pub(crate) has_several: bool,
@@ -176,7 +177,7 @@ impl ResultPrinter<'_> {
 
 /// Returns the bytes that bulk connections have carried since the previous result of this peer.
 /// With `-v`, prints them.
-fn report_bulk(output: Output, node: &OctopiiNode, peer: &PeerName, addr: SocketAddr) -> u64 {
+fn report_bulk(output: Output, node: &FileNode, peer: &PeerName, addr: SocketAddr) -> u64 {
     let carried = node.monitor().bulk.take(addr);
     if carried > 0 {
         output.detail(format_args!("{peer}  {} moved from QUIC to TCP", bytes(carried)));
@@ -303,7 +304,7 @@ pub(crate) fn is_unchanged(fetched: &Fetched) -> bool {
 
 pub(crate) fn fetched(
     output: Output,
-    node: &OctopiiNode,
+    node: &FileNode,
     label: &PeerName,
     fetched: &Fetched,
     dry_run: bool,

@@ -4,7 +4,8 @@
 use std::path::Path;
 
 use octopii::transfer::{Exclude, FetchError, SharedFile, SharedKind, decode_name};
-use octopii::{Address, Code, OctopiiNode};
+use octopii::{Address, Code};
+use octopii_files::internal::FileNode;
 
 use crate::exit::Failure;
 
@@ -13,7 +14,7 @@ const MAX_MATCHES: usize = 100_000;
 
 /// The search for the matches of one path.
 pub(crate) struct WildcardSearch<'a> {
-    node: &'a OctopiiNode,
+    node: &'a FileNode,
     peer: &'a Address,
     /// The matches of the current part of the path. Their names are whole paths.
     pub(crate) found: Vec<SharedFile>,
@@ -25,7 +26,7 @@ pub(crate) struct WildcardSearch<'a> {
 }
 
 impl<'a> WildcardSearch<'a> {
-    pub(crate) fn new(node: &'a OctopiiNode, peer: &'a Address) -> Self {
+    pub(crate) fn new(node: &'a FileNode, peer: &'a Address) -> Self {
         Self { node, peer, found: Vec::new(), unreadable: Vec::new(), links: Vec::new() }
     }
 

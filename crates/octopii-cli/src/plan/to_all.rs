@@ -42,8 +42,9 @@ pub(crate) async fn open(
     let mut delivery = plan.route.open(cx, StopSignal::listen()?).await?;
     if !hidden.is_empty()
         && let Some((via, _)) = cluster.answering_at().find(|(_, node)| node.is_active())
+        && let Some(own) = cx.nodes.last()
     {
-        let client = delivery.node.client_of(via.clone(), MEMBERS_TIMEOUT);
+        let client = own.client_of(via.clone(), MEMBERS_TIMEOUT);
         let reaching = reach(&client, &hidden, &mut delivery.peers);
         delivery.stop.guard("stopped before anything was sent", pin!(reaching)).await?;
     }

@@ -28,13 +28,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use octopii_rpc::internal::Cause;
+pub use octopii_transfer::internal::{Batch, Content, check_name};
 use octopii_transport::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::apply::{apply, end_lease, halt_rollouts, refuse_revocation};
 pub use self::ledger::{
-    Batch, FollowerActivity, FollowerDetail, FollowerPhase, FollowerProgress, ReleaseLedger,
+    FollowerActivity, FollowerDetail, FollowerPhase, FollowerProgress, ReleaseLedger,
     RolloutOptions, RolloutRecord, RolloutState, RolloutTracking, VersionOrigin,
 };
 use crate::kv::message::KeyRange;
@@ -71,17 +72,6 @@ pub struct ReleaseRecord {
     pub keep: u16,
     /// The versions, by the revisions that have begun them.
     pub versions: BTreeMap<u64, VersionRecord>,
-}
-
-/// What a publisher knows about a directory before its upload.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Content {
-    /// SHA-256 of the entries of the manifest, without their times.
-    pub digest: [u8; 32],
-    /// Number of files and links.
-    pub files: u64,
-    /// Total size of the files.
-    pub bytes: u64,
 }
 
 /// One version of a release.
@@ -327,20 +317,6 @@ impl Change {
             _ => version::FOURTH,
         }
     }
-}
-
-/// Fails unless `name` can name a release. It is also the name of a directory, and a part of URLs.
-pub fn check_name(name: &str) -> Result<(), String> {
-    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    let is_valid = name.len() <= 64
-        && name.bytes().next().is_some_and(is_plain)
-        && name.bytes().all(|byte| is_plain(byte) || b"._-".contains(&byte));
-    is_valid.then_some(()).ok_or_else(|| {
-        format!(
-            "{name:?} is not a valid release name: use up to 64 characters from a-z, 0-9, '.', '_' \
-             and '-', and begin with a-z or 0-9"
-        )
-    })
 }
 
 fn require(holds: bool, reason: impl FnOnce() -> String) -> Result<(), Rejected> {

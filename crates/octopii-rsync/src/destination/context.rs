@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use octopii::internal::rules::Metadata;
+use octopii_transfer::internal::rules::Metadata;
 use octopii_vfs::{DirHandle, Status};
 
 use super::compare::{ComparedEntry, EntryComparer, LinkDestMatch};

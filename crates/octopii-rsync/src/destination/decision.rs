@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use octopii::internal::RELEASE_MARKER;
-use octopii::internal::rules::StagedFileLayout;
-use octopii::internal::rules::{Action, BasisFile, Decision, EntryFailure, Metadata};
-use octopii::transfer::FailureReason;
+use octopii_files::internal::releases::MARKER as RELEASE_MARKER;
+use octopii_transfer::FailureReason;
+use octopii_transfer::internal::rules::{
+    Action, BasisFile, Decision, EntryFailure, Metadata, StagedFileLayout,
+};
 
 use super::choice::{ContentChoice, ExistingCopies};
 use super::context::EntryContext;

@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use octopii::internal::rules::{
+use octopii_transfer::FailureReason;
+use octopii_transfer::internal::rules::{
     EntryFailure, EntryPlace, IncomingEntry, Inode, LinkOrSpecial, ListedKind, Metadata,
     SetMetadata,
 };
-use octopii::transfer::FailureReason;
 use octopii_vfs::{DirHandle, SpecialFile, Status};
 
 use crate::change::flags::EntryClass;

@@ -14,8 +14,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use octopii::internal::rules::EntryFailure;
-use octopii::transfer::FailureReason;
+use octopii_transfer::FailureReason;
+use octopii_transfer::internal::rules::EntryFailure;
 use octopii_vfs::{DirHandle, RealVfs, Status, Vfs};
 
 use super::compare::{ComparedEntry, FileId};

@@ -7,8 +7,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use octopii::internal::rules::{AttributeScope, Inode, SetMetadata, WantedAttributes, WantedInode};
-use octopii::transfer::display_path;
+use octopii_transfer::display_path;
+use octopii_transfer::internal::rules::{
+    AttributeScope, Inode, SetMetadata, WantedAttributes, WantedInode,
+};
 use octopii_vfs::{ExtendedAttributes, Timestamp, VfsInode};
 use rustix::fs::Mode;
 use rustix::process::{getegid, geteuid, getgroups, umask};

@@ -2,12 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use octopii::internal::{real_path, xdg_dir};
+use octopii_files::internal::xdg_dir;
+use octopii_vfs::internal::real_path;
 
 /// Returns the state and the cache of uploads (`login/bootstrap.rs` in `octopii-ssh`), as far as
 /// they lie below the real path `destination`. They can still appear during the run. Blocks.
 pub(super) fn below(destination: &Path) -> Vec<PathBuf> {
-    let own = [xdg_dir("XDG_CACHE_HOME", ".cache"), octopii::identity::state_dir().ok()];
+    let own = [xdg_dir("XDG_CACHE_HOME", ".cache"), octopii_files::internal::state_dir()];
     let mut inside = Vec::new();
     for real in own.iter().flatten().filter_map(|dir| real_path(dir)) {
         if let Ok(below) = real.strip_prefix(destination)

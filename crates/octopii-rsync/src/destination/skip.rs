@@ -3,8 +3,8 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-use octopii::internal::is_unsafe_link;
-use octopii::transfer::display_path;
+use octopii_transfer::display_path;
+use octopii_transfer::internal::is_unsafe_link;
 
 use super::entry::EntryAtDestination;
 use super::metadata::MetadataRules;

@@ -1,6 +1,6 @@
 //! The rules of the receiving end, without a transfer.
 
-use octopii::internal::rules::{Action, Inode, Metadata, SetMetadata};
+use octopii_transfer::internal::rules::{Action, Inode, Metadata, SetMetadata};
 use octopii_vfs::{Attributes, Timestamp};
 
 use super::choice::{ContentChoice, ExistingCopies};

@@ -17,13 +17,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use octopii::rpc::{Bincode, Codec};
-use octopii::{Code, NodeBuilder, OctopiiRuntime};
+use octopii_files::internal::FileNodeBuilder;
+use octopii_rpc::{Bincode, Code, Codec};
 use octopii_ssh::internal::paths::LinkPolicy;
 use octopii_ssh::internal::{
     self as ssh, ErrorKind, LoginTimeout, Session, SessionPlan, StopSignal, Stopped, Task,
     TemporaryNode, Transport,
 };
+use octopii_transport::Executor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
@@ -62,7 +63,7 @@ const END_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Owns the local node and the temporary files of a run. End it with [`close`](Self::close).
 pub(super) struct Run<'a> {
-    runtime: &'a OctopiiRuntime,
+    executor: &'a Executor,
     ssh_events: ssh::EventCallback,
     /// The node of a local copy.
     local: Option<TemporaryNode>,
@@ -73,8 +74,8 @@ pub(super) struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    pub(super) fn new(runtime: &'a OctopiiRuntime, ssh_events: ssh::EventCallback) -> Self {
-        Self { runtime, ssh_events, local: None, scratch: None, stopping: Arc::default() }
+    pub(super) fn new(executor: &'a Executor, ssh_events: ssh::EventCallback) -> Self {
+        Self { executor, ssh_events, local: None, scratch: None, stopping: Arc::default() }
     }
 
     /// Fails if the run as a whole cannot begin or go on. All other failures are events.
@@ -106,7 +107,7 @@ impl<'a> Run<'a> {
             receiver.insert(own).local = local.clone();
         }
         let receiver = receiver.as_ref();
-        let prepare = |builder: NodeBuilder| match receiver {
+        let prepare = |builder: FileNodeBuilder| match receiver {
             Some(receiver) => receiver.install(builder),
             None => builder,
         };
@@ -128,7 +129,7 @@ impl<'a> Run<'a> {
             retries: if may_continue(&options, is_pull) { RETRIES } else { 0 },
         };
         let Some(host) = host else {
-            let (local, own) = ssh::start_alone(self.runtime, LONGEST_WAIT, &prepare).await?;
+            let (local, own) = ssh::start_alone(self.executor, LONGEST_WAIT, &prepare).await?;
             let node = self.local.insert(local).node();
             let sent = stop.guard_transfer(node, STOPPED, pin!(sender.run(node, own))).await?;
             events(Event::End(sent.bytes));
@@ -141,7 +142,7 @@ impl<'a> Run<'a> {
         } else {
             Arc::clone(&self.ssh_events)
         };
-        let session = Session::open(self.runtime, &hosts, ssh_events, &mut stop, &prepare).await?;
+        let session = Session::open(self.executor, &hosts, ssh_events, &mut stop, &prepare).await?;
         let outcome = match copy_with_host(&session, &hosts, sender, receiver, &mut stop).await {
             Err(error) if error.code != ExitCode::INTERRUPTED => {
                 Err(session.loss().map_or(error, Error::from))
@@ -461,11 +462,11 @@ impl HostConnection<'_> {
         request: &Req,
         failures: &mut u32,
     ) -> Result<Resp, Error> {
-        let peer = self.session.node().peer(self.addr);
+        let rpc = self.session.node().rpc();
         let limit =
             self.limit.map_or(CALL_TIMEOUT.max(self.silence + TIMEOUT_MARGIN), |it| it + WAIT);
         loop {
-            let status = match peer.call(method, request, limit).await {
+            let status = match rpc.call(self.addr, method, request, limit).await {
                 Ok(answer) => return Ok(answer),
                 Err(status) => status,
             };

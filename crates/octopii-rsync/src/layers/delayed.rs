@@ -10,7 +10,7 @@ use std::io::{self, BufRead, BufReader, Seek, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use octopii::transfer::{Digest, display_path};
+use octopii_transfer::{Digest, display_path};
 use octopii_vfs::{self as vfs, DirHandle, VfsDir};
 use parking_lot::Mutex;
 use rustix::io::Errno;

@@ -7,8 +7,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::internal::rules::{Inode, Overlay, SetMetadata};
-use octopii::transfer::display_path;
+use octopii_transfer::display_path;
+use octopii_transfer::internal::rules::{Inode, Overlay, SetMetadata};
 use octopii_vfs::Timestamp;
 use octopii_vfs::{self as vfs, DirHandle, FileHandle, OpenMode, VfsDir, VfsFile, VfsInode};
 use parking_lot::Mutex;

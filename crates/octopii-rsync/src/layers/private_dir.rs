@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use octopii::transfer::TransferOptions;
+use octopii_transfer::TransferOptions;
 use octopii_vfs::{DirHandle, RealVfs, Vfs};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -165,7 +165,7 @@ fn name() -> String {
 /// Returns the directories that can contain the private one. Those that outlast a restart come
 /// first.
 fn places() -> Vec<PathBuf> {
-    let state = octopii::identity::state_dir().ok();
+    let state = octopii_files::internal::state_dir();
     state.into_iter().chain(["/var/tmp".into(), std::env::temp_dir()]).collect()
 }
 

@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use octopii::transfer::Digest;
+use octopii_transfer::Digest;
 use octopii_vfs::{DirHandle, DirLayer, Names, VfsDir};
 use rustix::io::Errno;
 

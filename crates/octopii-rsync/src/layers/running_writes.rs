@@ -79,19 +79,17 @@ mod tests {
     use super::*;
 
     /// `tests/rsync/surroundings` sends signals to a process whose disk hangs.
-    #[test]
-    fn the_end_waits_for_a_write_and_lets_no_other_begin() {
-        octopii::OctopiiRuntime::new(1).block_on(async {
-            let writes = RunningWrites::new();
-            let running = writes.begin("disk".as_ref()).unwrap();
+    #[tokio::test]
+    async fn the_end_waits_for_a_write_and_lets_no_other_begin() {
+        let writes = RunningWrites::new();
+        let running = writes.begin("disk".as_ref()).unwrap();
 
-            let mut finishing = pin!(writes.finish());
-            assert!(finishing.as_mut().now_or_never().is_none());
-            assert!(writes.begin("next".as_ref()).is_err());
-            assert_eq!(writes.close(), [Path::new("disk")]);
+        let mut finishing = pin!(writes.finish());
+        assert!(finishing.as_mut().now_or_never().is_none());
+        assert!(writes.begin("next".as_ref()).is_err());
+        assert_eq!(writes.close(), [Path::new("disk")]);
 
-            drop(running);
-            finishing.await;
-        });
+        drop(running);
+        finishing.await;
     }
 }

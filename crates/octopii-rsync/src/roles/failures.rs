@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
-use octopii::TransferError;
-use octopii::transfer::{
-    FailedEntry, FailureCode, FailureReason, Refusal, SourceError, Warning, WarningKind,
-    display_path,
+use octopii_transfer::{
+    FailedEntry, FailureCode, FailureReason, Refusal, SourceError, TransferError, Warning,
+    WarningKind, display_path,
 };
 
 use super::Event;
@@ -92,7 +91,7 @@ fn describe_full_disk(message: &str, errno: Option<i32>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use octopii::transfer::EntryError;
+    use octopii_transfer::EntryError;
 
     use super::*;
 

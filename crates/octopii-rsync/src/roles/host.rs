@@ -15,8 +15,8 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use octopii::rpc::{Bincode, Codec, Context, Router};
-use octopii::{NodeBuilder, OctopiiNode};
+use octopii_files::internal::{FileNode, FileNodeBuilder};
+use octopii_rpc::{Bincode, Codec, Context, Router};
 use octopii_ssh::internal::LOGIN_HOME;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -73,9 +73,9 @@ struct EventQueue {
 /// first call.
 pub fn serve(
     job: &[u8],
-    builder: NodeBuilder,
-    node: Arc<OnceLock<OctopiiNode>>,
-) -> (NodeBuilder, String) {
+    builder: FileNodeBuilder,
+    node: Arc<OnceLock<FileNode>>,
+) -> (FileNodeBuilder, String) {
     let (queued, waiting) = mpsc::sync_channel(MAX_EVENTS);
     let events: EventCallback = Arc::new(move |event: Event| {
         if queued.send(event).is_err() {
@@ -174,7 +174,7 @@ fn open(job: &[u8], events: &EventCallback) -> Result<(SendingEnd, Option<Receiv
     ))
 }
 
-async fn end(node: OctopiiNode, events: EventCallback, sent: u64) -> Result<(), octopii::Status> {
+async fn end(node: FileNode, events: EventCallback, sent: u64) -> Result<(), octopii_rpc::Status> {
     node.executor().blocking(move || events(Event::End(sent))).await;
     Ok(())
 }

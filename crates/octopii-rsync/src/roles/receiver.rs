@@ -6,11 +6,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use octopii::internal::rules::{RootKind, RuleSet};
-use octopii::transfer::{
-    INBOX, ReceivedTree, Refusal, TreeDestination, TreeOffer, TreePolicy, TreeTerms,
+use octopii_files::internal::FileNodeBuilder;
+use octopii_transfer::internal::rules::{RootKind, RuleSet};
+use octopii_transfer::{
+    INBOX, ReceivedTree, Refusal, TransferError, TreeDestination, TreeOffer, TreePolicy, TreeTerms,
 };
-use octopii::{NodeBuilder, TransferError};
 use parking_lot::Mutex;
 
 use super::{Event, EventCallback, LONGEST_WAIT, LocalCopy, ONE_DIRECTORY, ONE_FILE, changes};
@@ -72,7 +72,7 @@ impl ReceivingEnd {
         })
     }
 
-    pub(crate) fn install(&self, builder: NodeBuilder) -> NodeBuilder {
+    pub(crate) fn install(&self, builder: FileNodeBuilder) -> FileNodeBuilder {
         [INBOX, ONE_FILE, ONE_DIRECTORY]
             .into_iter()
             .fold(builder, |all, it| all.receive_trees(it, self.clone()))

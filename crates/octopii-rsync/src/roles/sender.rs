@@ -9,11 +9,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii::internal::MissingDisks;
-use octopii::transfer::{
-    EntryOutcome, FailureCode, FailureReason, INBOX, TransferPlan, TreeReport,
+use bytes::Bytes;
+use octopii_files::internal::FileNode;
+use octopii_transfer::internal::MissingDisks;
+use octopii_transfer::{
+    EntryOutcome, FailureCode, FailureReason, INBOX, TransferError, TransferPlan, TreeReport,
 };
-use octopii::{Bytes, OctopiiNode, TransferError};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -56,7 +57,7 @@ pub(crate) struct SendSummary {
 /// The transfers of one run: perhaps a first pass, the copy, and further copies after a full disk.
 struct PassRunner<'a> {
     sender: &'a SendingEnd,
-    node: &'a OctopiiNode,
+    node: &'a FileNode,
     to: SocketAddr,
     source: &'a Arc<SourceView>,
     plan: TransferPlan,
@@ -68,7 +69,7 @@ struct PassRunner<'a> {
 
 impl SendingEnd {
     /// Sends the sources, and reports every failure.
-    pub(crate) async fn run(self, node: &OctopiiNode, to: SocketAddr) -> SendSummary {
+    pub(crate) async fn run(self, node: &FileNode, to: SocketAddr) -> SendSummary {
         let sender = Arc::new(self);
         let executor = node.executor();
         let own = Arc::clone(&sender);
@@ -318,7 +319,7 @@ impl PassRunner<'_> {
 }
 
 /// Returns a function that tells a blocking thread whether the transfers of `node` were aborted.
-fn stop_check(node: &OctopiiNode) -> impl Fn() -> bool + Send + use<> {
+fn stop_check(node: &FileNode) -> impl Fn() -> bool + Send + use<> {
     let service = node.transfer_service().clone();
     move || service.is_aborted()
 }

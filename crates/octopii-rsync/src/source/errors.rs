@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii::internal::ViewError;
+use octopii_transfer::internal::ViewError;
 use parking_lot::Mutex;
 
 use crate::change::{Change, ChangeCallback};

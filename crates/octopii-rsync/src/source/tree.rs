@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::internal::{ViewError, is_unsafe_link};
+use octopii_transfer::internal::{ViewError, is_unsafe_link};
 use octopii_vfs::{
     Attributes, DirHandle, EntryKind, FileHandle, Names, OpenMode, RealVfs, Status, Timestamp, Vfs,
 };

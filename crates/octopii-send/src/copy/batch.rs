@@ -9,9 +9,8 @@ use std::ops::Range;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use octopii::TransferError;
-use octopii::transfer::FailureCode;
 use octopii_ssh::internal::PeerName;
+use octopii_transfer::{FailureCode, TransferError};
 
 use crate::event::TransferKind;
 use crate::item::ItemReceivers;

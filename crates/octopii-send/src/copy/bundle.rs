@@ -8,11 +8,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use octopii::TransferError;
-use octopii::internal::Bundle;
-use octopii::internal::is_own_name;
-use octopii::transfer::{FailureCode, Receipt, Source};
+use octopii_files::internal::Source;
 use octopii_ssh::internal::PeerName;
+use octopii_transfer::internal::{Bundle, is_own_name};
+use octopii_transfer::{FailureCode, Receipt, TransferError};
 
 use crate::event::{Event, TransferKind, TransferStart};
 use crate::job::SendJob;

@@ -8,8 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use octopii::TransferError;
-use octopii::transfer::FailureCode;
+use octopii_transfer::{FailureCode, TransferError};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::Path;
 
-use octopii::transfer::{Digest, Receipt};
-use octopii::vfs::{OpenMode, Vfs};
 use octopii_sha256::internal::Sha256;
+use octopii_transfer::{Digest, Receipt};
+use octopii_vfs::{OpenMode, Vfs};
 
 /// The contents that the peers have received for one file, each with its size.
 #[derive(Clone, Default)]

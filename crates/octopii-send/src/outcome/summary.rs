@@ -1,7 +1,7 @@
 //! The results of all items, and with them that of the job.
 
-use octopii::transfer::{Digest, TransferId};
 use octopii_ssh::internal::{Error, ErrorKind, PeerName};
+use octopii_transfer::{Digest, TransferId};
 
 use crate::plan::SendPlan;
 
@@ -24,7 +24,7 @@ pub struct ItemResult {
     /// Digest of the file, if a peer has received it.
     pub digest: Option<Digest>,
     /// Id of the transfer of the directory, for a peer that has received it.
-    pub(crate) directory_transfer: Option<TransferId>,
+    pub directory_transfer: Option<TransferId>,
     /// Whether every peer keeps what it has under this name.
     pub is_skipped: bool,
     /// Whether a dry run has found the file at every peer.
@@ -34,7 +34,7 @@ pub struct ItemResult {
     /// Why too few peers have the item.
     pub failure: Option<Error>,
     /// Whether the failure is the answer of the only peer, which does not name the item.
-    pub(crate) is_refused: bool,
+    pub is_refused: bool,
 }
 
 /// Result of sending all items to one destination.
@@ -68,7 +68,7 @@ impl Summary<'_> {
     }
 
     /// Returns the result of the whole job.
-    pub(crate) fn check(self) -> Result<(), Error> {
+    pub fn check(self) -> Result<(), Error> {
         let failures: Vec<_> = self.results.iter().filter_map(|it| it.failure.as_ref()).collect();
         let count = |kind| failures.iter().filter(|failure| failure.kind() == kind).count();
         let Some(&last) = failures.last() else { return Ok(()) };
@@ -90,7 +90,8 @@ impl Summary<'_> {
 }
 
 impl ItemResult {
-    pub(crate) fn failed(failure: Error) -> Self {
+    /// Returns the result of an item that no peer has received.
+    pub fn failed(failure: Error) -> Self {
         Self { failure: Some(failure), ..Self::default() }
     }
 }

@@ -1,8 +1,7 @@
 //! Combines the answers of the peers for one item.
 
-use octopii::TransferError;
-use octopii::transfer::{Digest, TransferId};
 use octopii_ssh::internal::{Error, ErrorKind, PeerName};
+use octopii_transfer::{Digest, TransferError, TransferId};
 
 use crate::outcome::summary::ItemResult;
 use crate::outcome::{EntryFailures, PeerAnswer, has_arrived, is_skipped};

@@ -8,8 +8,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use octopii::internal::direct::Sender;
-use octopii::{Code, Status};
+use octopii_files::internal::direct::Sender;
+use octopii_rpc::{Code, Status};
 use octopii_ssh::internal::{Error, ErrorKind, MustFinish, StopSignal};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

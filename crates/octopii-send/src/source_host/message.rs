@@ -4,8 +4,8 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use octopii::transfer::{Digest, Exclude};
 use octopii_ssh::internal::{Error, ErrorKind, PortableExclude};
+use octopii_transfer::{Digest, Exclude};
 use serde::{Deserialize, Serialize};
 
 use crate::outcome::summary::ItemResult;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use octopii::internal::pipe::{self, FrameReader};
-use octopii::rpc::{Bincode, Codec};
+use octopii_rpc::{Bincode, Codec};
+use octopii_transport::internal::pipe::{self, FrameReader};
 use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader, DuplexStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};

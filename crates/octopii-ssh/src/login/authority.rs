@@ -3,9 +3,8 @@
 //! Only the certificates for ssh ignore the clock. They are valid from 1970 to 9999, so the
 //! standard verifier accepts them.
 
-use octopii::NodeId;
-use octopii::identity::{ClusterAuthority, Identity, PeerRole};
 use octopii_sha256::internal::sha256;
+use octopii_transport::{ClusterAuthority, Identity, NodeId, PeerRole};
 
 use super::SessionPlan;
 use crate::error::Error;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use octopii::internal::Backoff;
+use octopii_transport::internal::Backoff;
 
 /// Time that the command waits longer than the remote side, so that it has ended before another
 /// login.

@@ -6,7 +6,7 @@
 
 use std::io;
 
-use octopii::transfer::Digest;
+use octopii_transfer::Digest;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 
 use crate::protocol::channel::{BoxedReader, BoxedWriter};

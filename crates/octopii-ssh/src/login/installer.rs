@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii::network::Executor;
+use octopii_transport::Executor;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;

@@ -5,9 +5,9 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use octopii::internal::BulkRoute;
-use octopii::network::Executor;
-use octopii::{Config, NodeBuilder, OctopiiNode};
+use octopii_files::internal::{FileNodeBuilder, FileNodeOptions};
+use octopii_transport::Executor;
+use octopii_transport::internal::BulkRoute;
 use tokio::runtime::Handle;
 
 use super::login::{LoginOptions, LoginProgram};
@@ -30,8 +30,8 @@ impl Machine for RealMachine {
         Executor::new(Handle::current())
     }
 
-    fn node_builder(&self, config: Config) -> io::Result<NodeBuilder> {
-        Ok(OctopiiNode::builder(config))
+    fn node_builder(&self, options: FileNodeOptions) -> io::Result<FileNodeBuilder> {
+        Ok(FileNodeBuilder::new(options))
     }
 
     fn bulk_route(&self) -> BulkRoute {

@@ -3,7 +3,8 @@
 
 use std::net::{SocketAddr, ToSocketAddrs};
 
-use octopii::{NodeId, OctopiiNode};
+use octopii_files::internal::FileNode;
+use octopii_transport::NodeId;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -56,10 +57,13 @@ impl CandidateAddrs {
 
     /// Returns the first address at which the node `expected` accepts a connection. That connection
     /// stays open.
-    pub(crate) async fn dial(&self, node: &OctopiiNode, expected: NodeId) -> Option<SocketAddr> {
+    pub(crate) async fn dial(&self, node: &FileNode, expected: NodeId) -> Option<SocketAddr> {
         let try_address = |addr| {
-            let peer = node.peer(addr);
-            async move { peer.reconnect().await.is_ok_and(|id| id == expected).then_some(addr) }
+            let node = node.clone();
+            async move {
+                let connection = node.endpoint().reconnect(addr).await.ok()?;
+                (connection.peer().node_id == expected).then_some(addr)
+            }
         };
         let mut dials = JoinSet::new();
         dials.spawn(try_address(self.listens));

@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii::OctopiiNode;
-use octopii::internal::pipe::Pipe;
-use octopii::internal::{DatagramPath, Tunnels};
+use octopii_files::internal::FileNode;
+use octopii_transport::internal::pipe::Pipe;
+use octopii_transport::internal::{DatagramPath, Tunnels};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -15,7 +15,7 @@ use crate::node;
 use crate::protocol::transport::Transport;
 
 pub(crate) struct Tunnel {
-    node: OctopiiNode,
+    node: FileNode,
     tunnels: Tunnels,
     /// The node knows the host under this address, whatever carries the data.
     pub(crate) addr: SocketAddr,
@@ -33,7 +33,7 @@ impl Tunnel {
     /// Returns the tunnel for the host at this position of the command. If it `chooses_first`, no
     /// connection begins before UDP is tested.
     pub(crate) fn new(
-        node: OctopiiNode,
+        node: FileNode,
         tunnels: Tunnels,
         index: usize,
         transport: Transport,
@@ -64,7 +64,7 @@ impl Tunnel {
         let socket = if self.carries_data { Arc::clone(&self.pipe) } else { Arc::default() };
         self.tunnels.open_with(self.addr, socket, path);
         // A transfer may have dialled the lost remote side again, which can still run.
-        self.node.peer(self.addr).disconnect();
+        self.node.endpoint().disconnect(self.addr);
         if !self.dials_early {
             return Vec::new();
         }

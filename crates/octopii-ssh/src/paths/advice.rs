@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-use octopii::transfer::display_path;
+use octopii_transfer::display_path;
 
 use super::shell::quoted;
 

@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::NodeBuilder;
+use octopii_files::internal::FileNodeBuilder;
 use octopii_vfs::{
     DirEntry, DirHandle, FileHandle, LockGuard, Metadata, OpenMode, RealVfs, Vfs, VfsLayer,
 };
@@ -31,7 +31,7 @@ impl LinkPolicy {
     }
 
     /// Lets a node follow only the links that this policy allows.
-    pub fn restrict(self, builder: NodeBuilder) -> NodeBuilder {
+    pub fn restrict(self, builder: FileNodeBuilder) -> FileNodeBuilder {
         if self.is_active() { builder.vfs(self.vfs()) } else { builder }
     }
 }

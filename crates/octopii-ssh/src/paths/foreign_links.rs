@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-use octopii::transfer::display_path;
+use octopii_transfer::display_path;
 use octopii_vfs::{RealVfs, Vfs};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use octopii::internal::real_path;
+use octopii_vfs::internal::real_path;
 use serde::{Deserialize, Serialize};
 
 use super::shell::{expand_home, quoted};

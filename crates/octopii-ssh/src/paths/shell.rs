@@ -4,8 +4,8 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use octopii::internal::replace_tilde;
-use octopii::transfer::display_text;
+use octopii_files::internal::replace_tilde;
+use octopii_transfer::display_text;
 
 use crate::error::Error;
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use octopii::internal::pipe::{self, FrameKind, FrameReader, Pipe};
+use octopii_transport::internal::pipe::{self, FrameKind, FrameReader, Pipe};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::message::{Message, Request};

@@ -6,8 +6,9 @@ use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use octopii::NodeId;
-use octopii::internal::{CopyLinks, SentTotals};
+use octopii_transfer::internal::CopyLinks;
+use octopii_transport::NodeId;
+use octopii_transport::internal::SentTotals;
 use serde::{Deserialize, Serialize};
 
 use super::probe::ProbeTokens;

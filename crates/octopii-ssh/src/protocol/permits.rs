@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use octopii::transfer::{Depth, Exclude};
+use octopii_transfer::{Depth, Exclude};
 use serde::{Deserialize, Serialize};
 
 /// The depths of listed paths, at the positions of their numbers.

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use octopii::internal::{ProbeSize, ProbeToken, Tunnels};
+use octopii_transport::internal::{ProbeSize, ProbeToken, Tunnels};
 use serde::{Deserialize, Serialize};
 
 /// Number of times that the command asks a host to send first. A host sends no more than that.

@@ -11,8 +11,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii::internal::pipe::{self, FrameKind, FrameReader};
-use octopii::rpc::{Bincode, Codec};
+use octopii_rpc::{Bincode, Codec};
+use octopii_transport::internal::pipe::{self, FrameKind, FrameReader};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

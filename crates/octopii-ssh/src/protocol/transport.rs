@@ -2,7 +2,6 @@
 
 use std::str::FromStr;
 
-use octopii::network;
 use serde::{Deserialize, Serialize};
 
 /// The value of `--transport` or `OCTOPII_TRANSPORT`.
@@ -33,7 +32,7 @@ impl FromStr for Transport {
     }
 }
 
-impl From<Transport> for network::Transport {
+impl From<Transport> for octopii_transport::Transport {
     fn from(transport: Transport) -> Self {
         match transport {
             Transport::Auto | Transport::Ssh => Self::Auto,

@@ -5,12 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::NodeId;
-use octopii::internal::BUNDLE;
-use octopii::internal::rules::{AcceptedNames, RootKind, RuleSet, SharedRoot};
-use octopii::transfer::{
+use octopii_transfer::internal::BUNDLE;
+use octopii_transfer::internal::rules::{AcceptedNames, RootKind, RuleSet, SharedRoot};
+use octopii_transfer::{
     Existing, ReceivedTree, Refusal, TreeDestination, TreeOffer, TreePolicy, TreeTerms,
 };
+use octopii_transport::NodeId;
 use octopii_vfs::DirHandle;
 
 use super::limits::PermitEnforcer;

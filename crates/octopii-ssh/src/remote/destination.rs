@@ -5,8 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::internal::{check_creatable, create_dir_durable, real_path};
-use octopii::transfer::{display_path, encode_name};
+use octopii_transfer::{display_path, encode_name};
+use octopii_vfs::internal::{check_creatable, create_dir_durable, real_path};
 use tempfile::TempDir;
 
 use crate::error::Error;

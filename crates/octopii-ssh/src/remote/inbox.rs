@@ -4,12 +4,14 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::internal::BUNDLE;
-use octopii::transfer::{
+use octopii_files::internal::FileNodeBuilder;
+use octopii_transfer::internal::BUNDLE;
+use octopii_transfer::{
     Destination, EntryOutcome, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk,
-    ReceivedTree, Refusal, TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeTerms,
+    ReceivedTree, Refusal, TransferError, TreeDestination, TreeInbox, TreeOffer, TreePolicy,
+    TreeTerms,
 };
-use octopii::{NodeBuilder, NodeId, TransferError};
+use octopii_transport::NodeId;
 use tempfile::TempDir;
 
 use super::bundles::BundlePolicy;
@@ -21,12 +23,12 @@ use crate::protocol::message::ReceivePermissions;
 /// Lets `client` store files and directories in `dir`. That is the command, or a source host within
 /// its `limits`.
 pub(super) fn install(
-    mut builder: NodeBuilder,
+    mut builder: FileNodeBuilder,
     dir: &InboxDir,
     client: NodeId,
     consent: ReceivePermissions,
     limits: Option<PermitEnforcer>,
-) -> NodeBuilder {
+) -> FileNodeBuilder {
     let ReceivePermissions { delete, force, archive, dry_run } = consent;
     let limits = limits.map(Arc::new);
 

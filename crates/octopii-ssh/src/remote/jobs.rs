@@ -4,8 +4,8 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
-use octopii::release::Installed;
-use octopii::{NodeBuilder, OctopiiNode};
+use octopii_files::internal::releases::Installed;
+use octopii_files::internal::{FileNode, FileNodeBuilder};
 use tokio::io::DuplexStream;
 
 use crate::delegation::Delegation;
@@ -18,9 +18,9 @@ pub trait JobHandler {
     fn serve_rsync(
         &self,
         job: &[u8],
-        builder: NodeBuilder,
-        node: Arc<OnceLock<OctopiiNode>>,
-    ) -> (NodeBuilder, String);
+        builder: FileNodeBuilder,
+        node: Arc<OnceLock<FileNode>>,
+    ) -> (FileNodeBuilder, String);
 
     /// Decodes the job of `Task::Release`.
     fn after_switch(&self, job: &[u8]) -> io::Result<AfterSwitch>;

@@ -6,9 +6,9 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use octopii::internal::Precedence;
-use octopii::rpc::{Bincode, Codec};
-use octopii::transfer::{Exclude, Refusal, TreeTerms, decode_name};
+use octopii_rpc::{Bincode, Codec};
+use octopii_transfer::internal::Precedence;
+use octopii_transfer::{Exclude, Refusal, TreeTerms, decode_name};
 
 use crate::error::Error;
 use crate::node::NOT_REQUESTED;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use octopii::internal::{Tunnels, UdpProbe};
+use octopii_transport::internal::{Tunnels, UdpProbe};
 use tokio::sync::mpsc;
 
 use crate::machine::Machine;

@@ -5,9 +5,10 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::internal::CopyLinks;
-use octopii::transfer::{SharedPath, display_path, encode_name};
-use octopii::{NodeBuilder, NodeId};
+use octopii_files::internal::{FileNodeBuilder, SharedPath};
+use octopii_transfer::internal::CopyLinks;
+use octopii_transfer::{display_path, encode_name};
+use octopii_transport::NodeId;
 
 use crate::error::Error;
 use crate::paths::foreign_links::LinkPolicy;
@@ -49,11 +50,11 @@ impl SharedPaths {
     /// Lets `client` alone read the paths. The other hosts have certificates too.
     pub(super) fn install(
         &self,
-        mut builder: NodeBuilder,
+        mut builder: FileNodeBuilder,
         client: NodeId,
         archive: bool,
         links: CopyLinks,
-    ) -> NodeBuilder {
+    ) -> FileNodeBuilder {
         let real = self.by_name.values().filter_map(|path| path.canonicalize().ok());
         let all: Arc<[_]> = real.map(|path| (path, false)).collect();
 

@@ -11,8 +11,8 @@ use std::future::pending;
 use std::io;
 use std::time::Duration;
 
-use octopii::transfer::Digest;
 use octopii_sha256::internal::sha256;
+use octopii_transfer::Digest;
 use tokio::time::{sleep, timeout};
 
 use crate::error::Error;

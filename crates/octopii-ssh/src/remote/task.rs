@@ -5,9 +5,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use octopii::identity::Identity;
-use octopii::internal::{CopyLinks, Tunnels, direct};
-use octopii::{NodeBuilder, OctopiiNode};
+use octopii_files::internal::{FileNode, FileNodeBuilder, direct};
+use octopii_transfer::internal::CopyLinks;
+use octopii_transport::Identity;
+use octopii_transport::internal::Tunnels;
 use tokio::time::Instant;
 
 use super::RemoteSide;
@@ -34,7 +35,7 @@ struct PreparedTask<'a> {
     destination: InboxDir,
     jobs: &'a dyn JobHandler,
     /// Set when the node runs.
-    node: Arc<OnceLock<OctopiiNode>>,
+    node: Arc<OnceLock<FileNode>>,
     /// The answer to the job of [`Task::Rsync`].
     answer: OnceLock<String>,
 }
@@ -45,7 +46,7 @@ pub(super) async fn start(
     request: &Request,
     tunnels: &Tunnels,
 ) -> Result<(TemporaryNode, Started), Error> {
-    let RemoteSide { runtime, jobs, .. } = *side;
+    let RemoteSide { executor, jobs, .. } = *side;
     let machine = &*side.machine;
     let task = request.task;
     let identity = Identity::from_pem(&request.identity).map_err(Error::failed)?;
@@ -84,13 +85,13 @@ pub(super) async fn start(
         is_tcp: request.tcp,
         silence: request.silence,
     };
-    let mut local = node::start(runtime, identity.clone(), network, &permit).await;
+    let mut local = node::start(executor, identity.clone(), network, &permit).await;
     if local.is_err() && bind.port() != 0 {
         // A simultaneous command can have taken the port since the check, or another program has it
         // for TCP.
         let free = SocketAddr::new(bind.ip(), 0);
         local =
-            node::start(runtime, identity, NodeNetworkConfig { bind: free, ..network }, &permit)
+            node::start(executor, identity, NodeNetworkConfig { bind: free, ..network }, &permit)
                 .await;
     }
     let local = local?;
@@ -111,7 +112,7 @@ pub(super) async fn start(
 }
 
 impl PreparedTask<'_> {
-    fn permit(&self, builder: NodeBuilder) -> Result<NodeBuilder, Error> {
+    fn permit(&self, builder: FileNodeBuilder) -> Result<FileNodeBuilder, Error> {
         let Request { client, job, path, .. } = self.request;
         let node = Arc::clone(&self.node);
         match self.request.task {

@@ -3,13 +3,14 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 use futures_util::future::BoxFuture;
-use octopii::identity::{ClusterAuthority, PeerRole};
-use octopii::rpc::{Bincode, Codec};
-use octopii::transfer::{Exclude, TransferPlan};
-use octopii::{NodeBuilder, NodeId};
+use octopii_files::internal::FileNodeBuilder;
+use octopii_rpc::{Bincode, Codec};
+use octopii_transfer::{Exclude, TransferPlan};
+use octopii_transport::{ClusterAuthority, NodeId, PeerRole};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::io::DuplexStream;
+use tokio::runtime::{Builder, Runtime};
 
 use super::*;
 use crate::delegation::Delegation;
@@ -25,9 +26,9 @@ impl JobHandler for NoJobs {
     fn serve_rsync(
         &self,
         _: &[u8],
-        _: NodeBuilder,
-        _: Arc<OnceLock<OctopiiNode>>,
-    ) -> (NodeBuilder, String) {
+        _: FileNodeBuilder,
+        _: Arc<OnceLock<FileNode>>,
+    ) -> (FileNodeBuilder, String) {
         unreachable!()
     }
 
@@ -50,10 +51,10 @@ const OTHER_HOST: NodeId = 3;
 
 /// A command with its authority, and the directories `site` and `there`.
 struct Scene {
-    runtime: OctopiiRuntime,
+    runtime: Runtime,
     authority: ClusterAuthority,
     dir: TempDir,
-    remotes: Mutex<Vec<OctopiiNode>>,
+    remotes: Mutex<Vec<FileNode>>,
 }
 
 impl Scene {
@@ -64,18 +65,22 @@ impl Scene {
         }
         std::fs::write(dir.path().join("site/page"), "page").unwrap();
         Self {
-            runtime: OctopiiRuntime::new(1),
+            runtime: Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap(),
             authority: ClusterAuthority::generate().unwrap(),
             dir,
             remotes: Mutex::default(),
         }
     }
 
+    fn executor(&self) -> Executor {
+        Executor::new(self.runtime.handle().clone())
+    }
+
     fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    async fn remote(&self, task: Task) -> OctopiiNode {
+    async fn remote(&self, task: Task) -> FileNode {
         self.remote_with(task, Vec::new()).await
     }
 
@@ -85,7 +90,7 @@ impl Scene {
         &self,
         consent: ReceivePermissions,
         permits: &Permits,
-    ) -> (OctopiiNode, SocketAddr) {
+    ) -> (FileNode, SocketAddr) {
         std::fs::create_dir(self.path("there/site")).unwrap();
         std::fs::write(self.path("there/site/old"), "old").unwrap();
         let job = Bincode::encode(permits).unwrap();
@@ -95,7 +100,7 @@ impl Scene {
         (self.node(&self.authority, CLIENT).await, addr)
     }
 
-    async fn remote_with(&self, task: Task, job: Vec<u8>) -> OctopiiNode {
+    async fn remote_with(&self, task: Task, job: Vec<u8>) -> FileNode {
         let identity = self.authority.issue_as(HOST, PeerRole::Client).unwrap().to_pem();
         let request = Request {
             tcp: false,
@@ -117,11 +122,12 @@ impl Scene {
             suspects: Vec::new(),
             job,
         };
-        let side = RemoteSide { machine: this_machine(), runtime: &self.runtime, jobs: &NoJobs };
+        let side =
+            RemoteSide { machine: this_machine(), executor: &self.executor(), jobs: &NoJobs };
         task::start(&side, &request, &Tunnels::default()).await.unwrap().0.node().clone()
     }
 
-    async fn node(&self, authority: &ClusterAuthority, id: NodeId) -> OctopiiNode {
+    async fn node(&self, authority: &ClusterAuthority, id: NodeId) -> FileNode {
         let (identity, bind) =
             (authority.issue_as(id, PeerRole::Client).unwrap(), ([127, 0, 0, 1], 0).into());
         let network = NodeNetworkConfig {
@@ -132,11 +138,11 @@ impl Scene {
             is_tcp: false,
             silence: SILENCE,
         };
-        node::start(&self.runtime, identity, network, &Ok).await.unwrap().node().clone()
+        node::start(&self.executor(), identity, network, &Ok).await.unwrap().node().clone()
     }
 
     /// Sends a file and a directory, and checks that both fail with these words.
-    async fn is_refused(&self, from: &OctopiiNode, to: SocketAddr, words: &str) {
+    async fn is_refused(&self, from: &FileNode, to: SocketAddr, words: &str) {
         for source in ["site/page", "site"] {
             let error = from.transfer(self.path(source), to).await.unwrap_err().to_string();
             assert!(error.contains(words), "{source}: {error}");
@@ -152,7 +158,7 @@ fn only_the_command_can_write_and_only_as_it_has_asked() {
         let remote = scene.remote(Task::Receive(ReceivePermissions::default())).await;
         let addr = remote.local_addr();
         let stranger = scene.node(&ClusterAuthority::generate().unwrap(), CLIENT).await;
-        stranger.connect(addr).await.unwrap_err();
+        stranger.endpoint().connect(addr).await.unwrap_err();
         scene
             .is_refused(&scene.node(&scene.authority, OTHER_HOST).await, addr, "has not asked")
             .await;

@@ -13,8 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use octopii::internal::Tunnels;
-use octopii::{NodeId, OctopiiNode};
+use octopii_files::internal::FileNode;
+use octopii_transport::NodeId;
+use octopii_transport::internal::Tunnels;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -42,7 +43,7 @@ const SILENT: Duration = Duration::from_secs(5);
 pub(super) struct SessionContext {
     pub(super) login_method: LoginMethod,
     pub(super) transport: Transport,
-    pub(super) node: OctopiiNode,
+    pub(super) node: FileNode,
     pub(super) tunnels: Tunnels,
     pub(super) events: EventCallback,
     pub(super) may_log_in_again: bool,
@@ -120,7 +121,7 @@ impl HostSupervisor {
 
             self.until(SessionPhase::Finished, sleep(backoff.after(begun.elapsed()))).await?;
             if let Some(addr) = self.addr() {
-                node.peer(addr).disconnect();
+                node.endpoint().disconnect(addr);
             }
             self.until_wanted().await?;
             // Ctrl-C also ends ssh, and a stopped transfer can still ask for a login.
@@ -182,7 +183,7 @@ impl HostSupervisor {
         self.context.has_one_host
     }
 
-    fn node(&self) -> &OctopiiNode {
+    fn node(&self) -> &FileNode {
         &self.context.node
     }
 

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use octopii::internal::Reconnect;
-use octopii::network::ConnectError;
+use octopii_transfer::internal::Reconnect;
+use octopii_transport::ConnectError;
 use tokio::sync::watch;
 
 use crate::error::Error;

@@ -9,9 +9,9 @@ use data_encoding::HEXLOWER;
 use elf::ElfBytes;
 use elf::endian::AnyEndian;
 use elf::file::Class;
-use octopii::identity::state_dir;
-use octopii::transfer::Digest;
+use octopii_files::internal::state_dir;
 use octopii_sha256::internal::Sha256;
+use octopii_transfer::Digest;
 
 /// File in the state directory with the digest of this program.
 const DIGEST_FILE: &str = "program-sha256";
@@ -75,7 +75,7 @@ fn stamp(file: &File) -> io::Result<String> {
 }
 
 fn recall(binary: &File) -> Option<Digest> {
-    let line = std::fs::read_to_string(state_dir().ok()?.join(DIGEST_FILE)).ok()?;
+    let line = std::fs::read_to_string(state_dir()?.join(DIGEST_FILE)).ok()?;
     let hex = line.strip_prefix(&stamp(binary).ok()?)?.trim_end();
     let bytes = HEXLOWER.decode(hex.as_bytes()).ok()?;
     Some(Digest(bytes.try_into().ok()?))
@@ -83,7 +83,7 @@ fn recall(binary: &File) -> Option<Digest> {
 
 fn write_digest(binary: &File, digest: Digest) -> io::Result<()> {
     // The node of the command has created the directory.
-    let dir = state_dir().map_err(io::Error::other)?;
+    let dir = state_dir().ok_or_else(|| io::Error::other("the user has no state directory"))?;
     let mut file = tempfile::NamedTempFile::new_in(&dir)?;
     writeln!(file, "{}{digest}", stamp(binary)?)?;
     file.persist(dir.join(DIGEST_FILE))?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
+use octopii_files::internal::ECHO;
 use octopii_raft::KeyRange;
 use octopii_raft::internal::watch::{Feed, FeedSource, Request, Subscriber, Update};
 use octopii_rpc::Status;
@@ -14,7 +15,6 @@ use super::failover::RetryRule;
 use super::long_reads::LONG_READ_TIMEOUT;
 use super::member_connections::deny_if_revoked;
 use super::{Client, no_answer};
-use crate::service::ECHO;
 use crate::service::streams::FEED;
 
 impl Client {

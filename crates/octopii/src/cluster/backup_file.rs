@@ -108,7 +108,7 @@ impl<'a> FrameReader<'a> {
 pub fn parse_backup(mut bytes: &[u8]) -> bool {
     use octopii_rpc::{Bincode, Codec};
 
-    use crate::release::local::archive::VersionPart;
+    use octopii_files::internal::releases::VersionPart;
 
     let mut reader = FrameReader::new(&mut bytes);
     loop {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_files::internal::client_bind_address;
 use octopii_macros::compile_once;
 use octopii_raft::ConsensusError;
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, NodeId};
 
-use crate::client::client_bind_address;
 use crate::service::{
     CHECK_COMMIT, INCARNATIONS, MEMBER, MembershipChange, NodeStatus, STATUS, ask_any_member,
 };

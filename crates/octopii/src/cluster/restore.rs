@@ -3,6 +3,7 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use octopii_files::internal::releases::{VersionPart, VersionWriter, copy_versions, installed};
 use octopii_raft::internal::releases::ReleaseRecord;
 use octopii_raft::internal::{
     BackupMark, HttpToken, staged_backup_mark, staged_http_tokens, staged_releases, unstage_backup,
@@ -19,8 +20,6 @@ use crate::DataDirError;
 use crate::certificates::now;
 use crate::data_dir::{NodeRecord, lock_dir};
 use crate::error::io_error;
-use crate::release::local::archive::{VersionPart, VersionWriter, copy_versions};
-use crate::release::local::repository::installed;
 use crate::restored;
 
 /// Error of [`restore`] and of a [`Recovery`](crate::raft::Recovery).

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use octopii_files::internal::replace_tilde;
 use octopii_vfs::{RealVfs, Vfs};
 use unit_prefix::NumberPrefix;
 
@@ -67,15 +68,6 @@ pub fn expand_home(path: impl Into<PathBuf>) -> PathBuf {
         replace_tilde(&path).unwrap_or(path)
     } else {
         path
-    }
-}
-
-/// Like [`expand_home`], but also for a path that exists as it is written. Returns `None` if the
-/// path needs a home directory, and the user has none.
-pub fn replace_tilde(path: &Path) -> Option<PathBuf> {
-    match path.strip_prefix("~") {
-        Ok(below) => Some(std::env::home_dir()?.join(below)),
-        Err(_) => Some(path.to_owned()),
     }
 }
 

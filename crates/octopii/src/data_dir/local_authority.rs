@@ -79,21 +79,5 @@ const LOCK_TRIES: usize = 200_000;
 /// Fails if none of the variables is set, as in some services. Other users could write to any other
 /// directory.
 pub fn state_dir() -> Result<PathBuf, DataDirError> {
-    path_variable("OCTOPII_STATE_DIR")
-        .or_else(|| xdg_dir("XDG_STATE_HOME", ".local/state"))
-        .ok_or(DataDirError::NoStateDir)
-}
-
-/// Returns Octopii's directory in `$variable`, or else in `$HOME/in_home`.
-///
-/// This is the rule of the upload script. Crates for XDG would ignore a relative path, and look up
-/// a missing `$HOME`, so they would move existing keys.
-pub fn xdg_dir(variable: &str, in_home: &str) -> Option<PathBuf> {
-    let base = path_variable(variable).or_else(|| Some(path_variable("HOME")?.join(in_home)))?;
-    Some(base.join("octopii"))
-}
-
-/// An empty variable counts as unset.
-fn path_variable(name: &str) -> Option<PathBuf> {
-    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+    octopii_files::internal::state_dir().ok_or(DataDirError::NoStateDir)
 }

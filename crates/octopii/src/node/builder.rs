@@ -3,15 +3,14 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use octopii_files::internal::SharedPath;
 use octopii_raft::{AnyStateMachine, DiskStateMachine, KvStore, StateMachine};
 use octopii_rpc::Router;
 use octopii_transfer::{ReceivePolicy, ReceivedChunk, Refusal, Transfer, TreePolicy};
-use octopii_transport::internal::Tunnels;
 use octopii_transport::{Admission, DatagramSocket, PeerIdentity, Resolve, RevocationStore};
 use octopii_vfs::{RealVfs, Vfs};
 
 use crate::Config;
-use crate::fetch::sharing::shares::SharedPath;
 
 /// Builds a node with options beyond its [`Config`]: RPC handlers, a state machine,
 /// receive policies and replaced system interfaces.
@@ -33,7 +32,6 @@ pub(super) type InstallPolicy = Box<dyn FnOnce(&Transfer) + Send>;
 #[derive(Clone, Default)]
 pub(super) struct NetworkInterfaces {
     pub(super) socket: Option<Arc<dyn DatagramSocket>>,
-    pub(super) tunnels: Option<Tunnels>,
     pub(super) rng_seed: Option<[u8; 32]>,
     pub(super) resolver: Option<Arc<dyn Resolve>>,
     pub(super) admission: Option<Arc<dyn Admission>>,
@@ -107,15 +105,6 @@ impl NodeBuilder {
     #[must_use]
     pub fn defer_sweeps(mut self) -> Self {
         self.policies.insert(0, Box::new(Transfer::defer_sweeps));
-        self
-    }
-
-    /// Lets a transfer continue any partial file of its destination, for a node whose senders are
-    /// all the receiving user.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn resume_by_destination(mut self) -> Self {
-        self.policies.insert(0, Box::new(Transfer::resume_by_destination));
         self
     }
 
@@ -248,15 +237,6 @@ impl NodeBuilder {
     pub fn socket(mut self, socket: Arc<dyn DatagramSocket>, rng_seed: [u8; 32]) -> Self {
         self.network.socket = Some(socket);
         self.network.rng_seed = Some(rng_seed);
-        self
-    }
-
-    /// Sets the tunnels that replace UDP for individual peers. They can be opened while the node
-    /// runs.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn tunnels(mut self, tunnels: Tunnels) -> Self {
-        self.network.tunnels = Some(tunnels);
         self
     }
 

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
+use octopii_files::internal::{Download, SharedFile};
 use octopii_macros::compile_once;
 use octopii_rpc::internal::LocalCall;
 use octopii_rpc::{Code, MethodInfo, ResponseStream, Status};
@@ -16,8 +17,6 @@ use octopii_transfer::{Digest, Offer, ReceivedChunk, Refusal, TransferId};
 use octopii_transport::{NodeId, PeerIdentity, PeerRole};
 
 use crate::OctopiiNode;
-use crate::fetch::message::SharedFile;
-use crate::fetch::sharing::download::Download;
 use crate::node::inbox::INBOX;
 
 /// Prefix of the methods of the node itself.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_macros::compile_once;
 use octopii_rpc::{Message, Status};
 use octopii_transport::{Address, ConnectError, Connection, NodeId};
 use parking_lot::Mutex;
@@ -94,14 +93,6 @@ impl Peer {
         Resp: DeserializeOwned,
     {
         self.node.rpc().call(self.addr, method, request, deadline).await
-    }
-
-    /// Returns whether the peer has set [`NodeBuilder::any_order`](crate::NodeBuilder::any_order).
-    /// A silent peer counts as no.
-    #[doc(hidden)]
-    #[compile_once]
-    pub async fn takes_any_order(&self) -> bool {
-        matches!(self.call(crate::service::ANY_ORDER, &(), Duration::from_secs(5)).await, Ok(true))
     }
 }
 

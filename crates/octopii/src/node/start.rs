@@ -6,15 +6,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use octopii_files::internal::{
+    CLOSE_TIMEOUT, FRESH, FileServiceOptions, FileServices, PORT_ATTEMPTS, Shares,
+};
 use octopii_raft::internal::has_staged_backup;
 use octopii_raft::internal::watch::{Feed, WatchPublisher};
 use octopii_raft::{AnyStateMachine, BootstrapError, Consensus, ConsensusOptions, adopt_backup};
 use octopii_rpc::{Client as RpcClient, Messenger, Router, Server, StreamKind};
-use octopii_transfer::{Transfer, TreeInbox};
-use octopii_transport::internal::Tunnels;
+use octopii_transfer::{Transfer, TransferOptions, TreeInbox};
 use octopii_transport::{
     Address, Admission, BindError, ClusterAuthority, Endpoint, EndpointOptions, Executor, Identity,
-    NodeId, PeerRole, Right,
+    NodeId, PeerRole,
 };
 use octopii_vfs::Vfs;
 use octopii_wal::{Committer, Options as WalOptions, WriteAheadLog};
@@ -25,8 +27,7 @@ use super::advertise::AddressAdvertiser;
 use super::builder::{NetworkInterfaces, NodeBuilder};
 use super::inbox::{INBOX, Inbox};
 use super::{
-    CLOSE_TIMEOUT, JoinOutcomeReceiver, NodeParts, OctopiiNode, close, is_reachable_at,
-    unreachable_member_address,
+    JoinOutcomeReceiver, NodeParts, OctopiiNode, close, is_reachable_at, unreachable_member_address,
 };
 use crate::certificates::issuing::{self, CertificateIssuer, IssuedCertificatesFile, TokenStore};
 use crate::certificates::joining::join_into;
@@ -35,20 +36,10 @@ use crate::certificates::{http_tokens, revocation};
 use crate::data_dir::DataDir;
 use crate::data_dir::membership_record::MembershipRecord;
 use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
-use crate::fetch::receiver::FetchReceiver;
-use crate::fetch::sharing::serve;
-use crate::fetch::sharing::shares::Shares;
-use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::release::replicator::ReleaseReplicator;
 use crate::restored;
 use crate::service::builtins::BuiltinRouter;
 use crate::{Config, IdentitySource, OctopiiRuntime, method_classes, service};
-
-/// Reason why a layer can take its kind of streams.
-const FRESH: &str = "the endpoint is new";
-
-/// Number of random ports that a node tries.
-const PORT_ATTEMPTS: usize = 8;
 
 impl NodeBuilder {
     /// Starts the node on `runtime`. Returns when the port is bound and the state on disk is
@@ -78,27 +69,28 @@ async fn start(
     let members_given = !builder.config.members.is_empty();
     let (disk, shares) = prepare(executor, &mut builder).await?;
     let NodeBuilder {
-        mut router,
-        state_machine,
-        policies,
-        vfs,
-        network,
-        takes_any_order,
-        forms_again,
-        ..
+        mut router, state_machine, policies, vfs, takes_any_order, forms_again, ..
     } = builder;
     warn_of_reserved_names(&router);
-    router.classify(method_classes::class_of);
-    let mut router = BuiltinRouter::new(router);
-    let endpoint = bind(executor, &disk, network.tunnels).await?;
+    let endpoint = bind(executor, &disk).await?;
     adopt_restored(&endpoint, &vfs, &disk).await?;
-    let (transfer, inbox) = start_transfers(&endpoint, &vfs, &disk, builder.is_temporary);
-    policies.into_iter().for_each(|install| install(&transfer));
-    let fetch_slots = disk.config.transfer.max_incoming;
-    let fetch_receiver = FetchReceiver::install(&transfer, &vfs, fetch_slots, endpoint.monitor());
-    let shares = serve::register(&mut router, &endpoint, &transfer, &vfs, shares);
+
+    let options = FileServiceOptions {
+        vfs: Arc::clone(&vfs),
+        transfer: transfer_options(&disk, builder.is_temporary),
+        client: disk.config.client.clone(),
+        class_of: method_classes::class_of,
+        shares,
+        takes_any_order,
+    };
+    let inbox = Arc::new(Inbox::new(disk.config.chunk_queue));
+    let files = FileServices::start(&endpoint, options, &mut router, |transfer| {
+        install_inbox(transfer, &inbox, &disk);
+        policies.into_iter().for_each(|install| install(transfer));
+    });
+    let mut router = BuiltinRouter::new(router);
     let messenger = Messenger::start(&endpoint, disk.config.messages.clone()).expect(FRESH);
-    let consensus = start_consensus(&endpoint, &transfer, &vfs, &disk, state_machine).await?;
+    let consensus = start_consensus(&endpoint, &files.transfer, &vfs, &disk, state_machine).await?;
     router.admit_members(consensus.as_ref());
     let DiskState { config, mut data_dir, wal, issuer, .. } = disk;
     let advertised = config.advertise.as_ref();
@@ -110,19 +102,17 @@ async fn start(
     {
         data_dir = record_start(executor, &vfs, data_dir, &config, listens.port()).await;
     }
-    let rpc = method_classes::rpc_client(&endpoint, &config.client);
     let publisher =
         consensus.as_ref().map(|consensus| WatchPublisher::new(consensus, config.watches.max));
     service::register(&mut router, &endpoint, publisher.as_ref());
     service::health::register(&mut router, &endpoint, consensus.as_ref(), &vfs, &data_dir.path);
     http_tokens::register(&mut router, consensus.as_ref());
-    let transfers = ReleaseTransfers::install(&transfer, &vfs, config.transfer.min_free_space);
     let replicator = consensus.clone().map(|consensus| {
         ReleaseReplicator::start(
             &mut router,
             consensus,
             &endpoint,
-            &transfers,
+            &files.releases,
             &data_dir.path,
             &config.releases,
         )
@@ -133,21 +123,18 @@ async fn start(
     let location = identity_location(&config, &data_dir);
     let rotation = IdentityRotator::new(
         endpoint.clone(),
-        rpc.clone(),
+        files.rpc.clone(),
         Arc::clone(&vfs),
         location,
         data_dir.lease(),
         issuer,
     );
     rotation.register(&mut router);
-    router.add(service::ANY_ORDER, Right::Connect, &takes_any_order, async |takes, _, (): ()| {
-        Ok(takes)
-    });
     let server = Server::spawn(&endpoint, StreamKind::Rpc, router.finish(), config.rpc.clone())
         .expect(FRESH);
     let members = initial_members(&config, consensus.as_ref());
     let must_wait = members.len() == 1 && !uses_local_authority(&config);
-    let advertiser = advertiser(&config, consensus.as_ref(), &endpoint, &rpc);
+    let advertiser = advertiser(&config, consensus.as_ref(), &endpoint, &files.rpc);
     let record = membership_record(&vfs, &config, &data_dir.identity);
     if !forms_again
         && let Some((consensus, record)) = consensus.as_ref().zip(record.clone())
@@ -173,16 +160,12 @@ async fn start(
         joining,
         joined,
         replicator,
-        transfers,
         server,
-        shares,
         publisher,
         consensus,
         messenger,
-        rpc,
-        transfer,
+        files,
         inbox,
-        fetch_receiver,
         renewals: service::renewals::LeaseRenewalBatcher::default(),
         lent_wal: wal.as_ref().map(|wal| wal.protecting(octopii_raft::internal::TOPIC)),
         wal,
@@ -245,15 +228,10 @@ async fn prepare(
 }
 
 /// Binds the port. If the configuration leaves it open, prefers the port of the last start.
-async fn bind(
-    executor: &Executor,
-    disk: &DiskState,
-    via: Option<Tunnels>,
-) -> Result<Endpoint, StartError> {
+async fn bind(executor: &Executor, disk: &DiskState) -> Result<Endpoint, StartError> {
     let settings = &disk.config.endpoint;
     let bind = |options| {
-        let endpoint =
-            Endpoint::bind_with_tunnels(executor, &disk.data_dir.identity, options, via.clone())?;
+        let endpoint = Endpoint::bind(executor, &disk.data_dir.identity, options)?;
         settings.select_paths(&endpoint);
         if settings.tcp { endpoint.listen_on_tcp().map(|()| endpoint) } else { Ok(endpoint) }
     };
@@ -271,23 +249,18 @@ async fn bind(
     Ok(endpoint)
 }
 
-/// Starts the transfer service, with the policies of the inbox.
-fn start_transfers(
-    endpoint: &Endpoint,
-    vfs: &Arc<dyn Vfs>,
-    DiskState { config, data_dir, .. }: &DiskState,
-    is_temporary: bool,
-) -> (Transfer, Arc<Inbox>) {
-    let mut options = config.transfer.clone();
+fn transfer_options(disk: &DiskState, is_temporary: bool) -> TransferOptions {
+    let mut options = disk.config.transfer.clone();
     if !is_temporary {
-        options.state_dir.get_or_insert_with(|| data_dir.path.join("transfers"));
+        options.state_dir.get_or_insert_with(|| disk.data_dir.path.join("transfers"));
     }
-    let transfer = Transfer::start(endpoint, Arc::clone(vfs), options).expect(FRESH);
-    let inbox = Arc::new(Inbox::new(config.chunk_queue));
-    let dir = data_dir.path.join("inbox");
-    transfer.receive(INBOX, inbox.policy(dir.clone()).existing(config.existing));
-    transfer.receive_trees(INBOX, TreeInbox::new(dir).existing(config.existing));
-    (transfer, inbox)
+    options
+}
+
+fn install_inbox(transfer: &Transfer, inbox: &Arc<Inbox>, disk: &DiskState) {
+    let dir = disk.data_dir.path.join("inbox");
+    transfer.receive(INBOX, inbox.policy(dir.clone()).existing(disk.config.existing));
+    transfer.receive_trees(INBOX, TreeInbox::new(dir).existing(disk.config.existing));
 }
 
 /// Starts consensus if the node has a log. After an error, the port and the log are free for a

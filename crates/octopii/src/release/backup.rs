@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
+use octopii_files::internal::releases::is_transient;
 use octopii_raft::internal::releases::{Change, ReleaseRecord};
 use octopii_rpc::{Code, Status};
 use serde_bytes::ByteBuf;
@@ -13,7 +14,6 @@ use tokio::task::JoinHandle;
 
 use super::handle::Releases;
 use crate::Client;
-use crate::release::exchange::call::is_transient;
 use crate::release::protocol::{ARCHIVE, ArchiveRequest, Read};
 
 /// Time limit for one version.

@@ -4,6 +4,9 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use futures_util::future::{BoxFuture, join_all};
+use octopii_files::internal::releases::{
+    FILES, VerifyDepth, VersionRepository, device, failed, installed, is_transient,
+};
 use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{Change, Content};
 use octopii_rpc::{Code, Status};
@@ -14,10 +17,6 @@ use serde::Serialize;
 
 use super::handle::{ReleaseSnapshot, Releases, find};
 use super::status::readable;
-use crate::release::exchange::call::is_transient;
-use crate::release::local::error::failed;
-use crate::release::local::manifest::VerifyDepth;
-use crate::release::local::repository::{FILES, VersionRepository, device, installed};
 use crate::release::protocol::{Read, Work};
 use crate::release::requests::WantedVersion;
 use crate::service::Member;

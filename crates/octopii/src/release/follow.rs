@@ -13,6 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use octopii_files::internal::releases::{
+    DeploySite, DiskErrorCause, Installed, LOCK_PAUSE, ReleaseHook, ReleaseTransfers, hook,
+    short_digest,
+};
 use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{FollowerProgress, FollowerReport};
 use octopii_rpc::{Code, Status};
@@ -24,12 +28,6 @@ use tokio::sync::watch;
 use self::follower_client::{FollowerClient, FollowerStatus};
 use self::run::FollowerLoop;
 use super::handle::Releases;
-use super::hook::{Installed, ReleaseHook, hook};
-use super::local::error::DiskErrorCause;
-use crate::release::exchange::transfers::LOCK_PAUSE;
-use crate::release::exchange::transfers::ReleaseTransfers;
-use crate::release::local::manifest::short_digest;
-use crate::release::local::site::DeploySite;
 use crate::release::replicator::shortened;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));

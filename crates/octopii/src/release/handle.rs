@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_files::internal::releases::{OnProgress, ReleaseTransfers, is_transient};
 use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{Change, Content, ReleaseLedger, ReleaseRecord, check_name};
 use octopii_rpc::Advice;
@@ -15,8 +16,6 @@ use octopii_transport::NodeId;
 use octopii_vfs::{RealVfs, Vfs};
 
 use super::status::Release;
-use crate::release::exchange::call::{OnProgress, is_transient};
-use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::release::protocol::{Read, View};
 use crate::{Client, Config, OctopiiNode};
 
@@ -99,7 +98,7 @@ impl OctopiiNode {
         client.is_own_node = true;
         Releases {
             client,
-            transfers: parts.transfers.clone(),
+            transfers: parts.files.releases.clone(),
             on_progress: None,
             node: Some(self.clone()),
         }

@@ -8,6 +8,10 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, try_unfold};
+use octopii_files::internal::releases::{
+    FILES, MANIFEST, ManifestEntry, ManifestEntryKind, installed, manifest_entries, summarize,
+};
+use octopii_files::internal::{ContentCheck, Download, RequestSlot};
 use octopii_macros::compile_once;
 use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Status};
@@ -17,12 +21,8 @@ use octopii_transport::internal::WorkClass;
 use octopii_vfs::{DirHandle, FileHandle, OpenMode};
 
 use super::handle::find;
-use crate::fetch::sharing::download::{ContentCheck, Download};
 use crate::internal::Guest;
-use crate::release::local::manifest::{self, ManifestEntry, ManifestEntryKind};
-use crate::release::local::repository::{FILES, MANIFEST, installed};
 use crate::release::replicator::ReleaseReplicator;
-use crate::service::slots::RequestSlot;
 
 /// Maximum number of entries in one page of a list.
 const PAGE: usize = 64;
@@ -94,7 +94,7 @@ impl Guest {
             );
             return Err(Status::new(Code::Unavailable, message));
         }
-        let slot = parts.shares.fetches.acquire(self.peer.node_id).await?;
+        let slot = parts.files.shares.fetches.acquire(self.peer.node_id).await?;
         let vfs = Arc::clone(&parts.vfs);
         let repository = replicator.root.join(name);
         let executor = self.node.executor().for_class(WorkClass::Serving).holding(&slot);
@@ -134,13 +134,13 @@ impl HeldVersion {
     pub async fn list(self) -> Result<BoxStream<'static, Result<Vec<Listed>, Status>>, Status> {
         let manifest = self.manifest.clone();
         let executor = self.executor.clone();
-        if executor.blocking(move || manifest::summarize(&manifest)).await.map_err(unreadable)?
+        if executor.blocking(move || summarize(&manifest)).await.map_err(unreadable)?
             != self.content
         {
             return Err(unreadable(io::ErrorKind::InvalidData.into()));
         }
         let pages =
-            try_unfold((manifest::entries(&self.manifest), self), move |(mut entries, held)| {
+            try_unfold((manifest_entries(&self.manifest), self), move |(mut entries, held)| {
                 let executor = executor.clone();
                 let read = move || {
                     let page = entries.by_ref().take(PAGE).map(|entry| entry.map(Listed::new));

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use octopii_files::internal::releases::FileSize;
 use octopii_raft::internal::releases::{Content, FollowerDetail, RolloutTracking, StoredReleases};
 use octopii_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::release::local::manifest::FileSize;
 use crate::service::Member;
 
 /// [`Read`] → [`FullView`], linearizably.
@@ -14,7 +14,7 @@ pub(crate) const EXAMINE: &str = "octopii.examine_releases";
 /// The name of a release and a [`Change`](octopii_raft::internal::releases::Change) → its revision.
 pub(crate) const UPDATE: &str = "octopii.update_release";
 /// The name of a release, a version and [`Work`] → a stream of
-/// [`Step`](crate::release::exchange::call::Step)s.
+/// [`Step`](octopii_files::internal::releases::Step)s.
 pub(crate) const WORK: &str = "octopii.release_content";
 /// [`Demand`] → [`Shortage`]s.
 pub(crate) const ROOM: &str = "octopii.release_room";

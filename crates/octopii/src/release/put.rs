@@ -8,6 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use octopii_files::internal::releases::{
+    ReleaseSource, SourceScan, VersionUpload, is_transient, label,
+};
 use octopii_raft::internal::releases::{Change, Content, MAX_KEEP, VersionOrigin};
 use octopii_rpc::{Advice, Code, Status};
 use octopii_transfer::TransferPlan;
@@ -20,10 +23,6 @@ use super::status::readable;
 use super::switch::{SwitchIntent, SwitchOptions};
 use crate::certificates::now;
 use crate::config::value::format_size;
-use crate::release::exchange::call::is_transient;
-use crate::release::exchange::transfers::label;
-use crate::release::exchange::upload::VersionUpload;
-use crate::release::local::source::{ReleaseSource, SourceScan};
 use crate::release::protocol::{Demand, Shortage, Work};
 use crate::release::replicator::shortened;
 

@@ -14,6 +14,9 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use octopii_files::internal::releases::{
+    FileLists, ReleaseTransfers, VerifyDepth, VersionRepository, installed, is_transient,
+};
 use octopii_raft::Consensus;
 use octopii_raft::internal::releases::{
     Change, Content, MAX_TEXT, ReleaseRecord, VersionRecord, check_name,
@@ -31,11 +34,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 use self::space::lacking;
 use self::spread::WaitingDownloaders;
 use crate::config::ReleaseSettings;
-use crate::release::exchange::call::is_transient;
-use crate::release::exchange::transfers::ReleaseTransfers;
-use crate::release::local::file_list::FileLists;
-use crate::release::local::manifest::VerifyDepth;
-use crate::release::local::repository::{VersionRepository, installed};
 use crate::release::requests::WantedVersion;
 use crate::service::builtins::BuiltinRouter;
 use crate::service::{change_status, query_status};
@@ -477,7 +475,7 @@ impl ReleaseReplicator {
         let open = move || {
             // Only the user of the node can read the releases.
             octopii_vfs::internal::create_dir_all_durable(&*vfs, &root)
-                .map_err(crate::release::local::error::failed(&root))?;
+                .map_err(octopii_files::internal::releases::failed(&root))?;
             VersionRepository::create(&vfs, &path)
         };
         Ok(self.transfers.executor().blocking(open).await?)

@@ -4,6 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_files::internal::releases::{
+    DiskErrorCause, OnProgress, ReleaseTransfers, TransferCall, VerifyDepth, VersionReceivePermit,
+    VersionRepository, installed, is_transient, label, unfinished,
+};
 use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{Change, Content};
 use octopii_rpc::{Bincode, Code, Codec, Status};
@@ -13,14 +17,9 @@ use octopii_vfs::Vfs;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::local::error::DiskErrorCause;
 use crate::client::Client;
 use crate::client::failover::RetryRule;
 use crate::client::member_connections::MemberConnections;
-use crate::release::exchange::call::{OnProgress, TransferCall, is_transient};
-use crate::release::exchange::transfers::{ReleaseTransfers, VersionReceivePermit, label};
-use crate::release::local::manifest::VerifyDepth;
-use crate::release::local::repository::{VersionRepository, installed, unfinished};
 use crate::release::protocol::{
     Demand, EXAMINE, FullView, ROOM, Read, Sending, Shortage, UPDATE, View, WORK, Work,
 };

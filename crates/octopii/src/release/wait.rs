@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use octopii_files::internal::releases::is_transient;
 use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{
     FollowerPhase, FollowerRecord, FollowerReport, ReleaseRecord, RolloutRecord, RolloutState,
@@ -11,7 +12,6 @@ use octopii_rpc::{Code, Status};
 use super::delay::Delay;
 use super::handle::{ReleaseSnapshot, Releases};
 use super::status::{self, RollbackState};
-use crate::release::exchange::call::is_transient;
 
 /// Interval in which [`Releases::wait`] reads the followers, and the number of those that its error
 /// names.

@@ -22,9 +22,9 @@ pub(crate) struct BuiltinRouter {
 }
 
 impl BuiltinRouter {
-    /// Begins with the methods of the application.
-    pub(crate) fn new(mut router: Router) -> Self {
-        router.end_layers();
+    /// Begins with the methods of the application and of files. The latter have ended the
+    /// application's middleware.
+    pub(crate) fn new(router: Router) -> Self {
         Self { router, consensus: None }
     }
 

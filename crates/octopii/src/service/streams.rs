@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
+use octopii_files::internal::{RequestSlot, RequestSlots};
 use octopii_raft::internal::StoreCaller;
 use octopii_raft::internal::watch::{Request, WatchPublisher};
 use octopii_raft::{ConsensusError, KeyRange};
@@ -16,7 +17,6 @@ use serde::{Deserialize, Serialize};
 
 use super::builtins::BuiltinRouter;
 use super::{nested_query_status, query_status, require_administrator};
-use crate::service::slots::{RequestSlot, RequestSlots};
 
 pub(crate) const LIST: &str = "octopii.list_keys";
 /// Like [`LIST`], for a range and a maximum number of keys.

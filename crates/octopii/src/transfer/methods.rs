@@ -4,23 +4,16 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use octopii_transfer::{
-    ChunkSource, Digest, Offer, Pipe, Receipt, ReceivedChunk, TransferError, TransferId,
-    TransferPlan, TransferResult, TransferStatus,
+use octopii_files::internal::{
+    All, Fetch, FetchError, One, SharedFiles, Source, Transfer, distinct,
 };
-use octopii_transport::internal::WorkClass;
+use octopii_transfer::{
+    ChunkSource, Digest, Offer, Receipt, ReceivedChunk, TransferError, TransferId, TransferPlan,
+    TransferResult, TransferStatus,
+};
 use octopii_transport::{Address, ConnectError};
 use tokio::io::AsyncWrite;
 
-use super::options::{All, One, Transfer};
-use super::send::distinct;
-use crate::fetch::caller::FetchingNode;
-use crate::fetch::error::FetchError;
-use crate::fetch::list::SharedFiles;
-use crate::fetch::message::Requested;
-use crate::fetch::request::Fetch;
-use crate::node::NodeParts;
-use crate::transfer::source::Source;
 use crate::{OctopiiNode, Peer};
 
 impl OctopiiNode {
@@ -39,7 +32,7 @@ impl OctopiiNode {
         source: impl Into<Source>,
         peer: impl TryInto<Address, Error: Into<ConnectError>>,
     ) -> Transfer<One> {
-        Transfer::new(self.clone(), source.into().0, One(peer.try_into().map_err(Into::into)))
+        self.files().transfer(source, peer)
     }
 
     /// Sends a file, a directory or memory to several peers at the same time. Set
@@ -68,10 +61,7 @@ impl OctopiiNode {
     where
         P: Clone + TryInto<Address, Error: Into<ConnectError>>,
     {
-        let peers: Vec<P> = peers.into_iter().collect();
-        let addresses =
-            peers.iter().map(|peer| peer.clone().try_into().map_err(Into::into)).collect();
-        Transfer::new(self.clone(), source.into().0, All { peers, addresses })
+        self.files().transfer_to_all(source, peers)
     }
 
     /// Sends a chunk to the inboxes of several peers, like
@@ -85,7 +75,8 @@ impl OctopiiNode {
     ) -> Vec<TransferResult> {
         let mut plan = TransferPlan::push();
         plan.set_timeout(Some(timeout));
-        let results = self.parts.transfer.distribute_chunk(chunk, distinct(&peers), plan).await;
+        let results =
+            self.parts.files.transfer.distribute_chunk(chunk, distinct(&peers), plan).await;
         peers
             .iter()
             .filter_map(|peer| results.iter().find(|result| result.peer == *peer))
@@ -116,8 +107,7 @@ impl OctopiiNode {
         path: impl Into<String>,
         destination: impl Into<PathBuf>,
     ) -> Fetch {
-        let peers = vec![peer.try_into().map_err(Into::into)];
-        Fetch::new(self.caller(), peers, Requested::Path(path.into()), destination.into())
+        self.files().fetch(peer, path, destination)
     }
 
     /// Fetches the file with this SHA-256 from the first peer that shares it. Accepts no other
@@ -137,15 +127,14 @@ impl OctopiiNode {
     where
         P: TryInto<Address, Error: Into<ConnectError>>,
     {
-        let peers = peers.into_iter().map(|peer| peer.try_into().map_err(Into::into)).collect();
-        Fetch::new(self.caller(), peers, Requested::Digest(digest.0), destination.into())
+        self.files().fetch_digest(digest, peers, destination)
     }
 
     /// Fetches a shared file into a writer, like [`fetch`](Self::fetch). Nothing is stored on disk.
     ///
     /// The writer gets verified bytes in order, and each byte once, even after a retry. A slow
     /// writer slows the peer down. Only `Ok` shows that the content is complete; the writer is then
-    /// shut down. See [`Pipe`].
+    /// shut down. See [`Pipe`](super::Pipe).
     ///
     /// ```no_run
     /// # async fn example(node: octopii::OctopiiNode) -> Result<(), octopii::transfer::FetchError> {
@@ -159,7 +148,7 @@ impl OctopiiNode {
         path: impl Into<String>,
         writer: impl AsyncWrite + Send + 'static,
     ) -> Fetch {
-        self.fetch(peer, path, "").into_pipe(Pipe::new(writer))
+        self.files().fetch_into(peer, path, writer)
     }
 
     /// Fetches the file with this SHA-256 into a writer, like [`fetch_digest`](Self::fetch_digest)
@@ -176,7 +165,7 @@ impl OctopiiNode {
     where
         P: TryInto<Address, Error: Into<ConnectError>>,
     {
-        self.fetch_digest(digest, peers, "").into_pipe(Pipe::new(writer))
+        self.files().fetch_digest_into(digest, peers, writer)
     }
 
     /// Lists a directory that a peer shares. For an empty path, lists the shared directories
@@ -186,17 +175,7 @@ impl OctopiiNode {
         peer: impl TryInto<Address, Error: Into<ConnectError>>,
         path: impl Into<String>,
     ) -> Result<SharedFiles, FetchError> {
-        SharedFiles::request(self.caller(), peer.try_into().map_err(Into::into), path.into()).await
-    }
-
-    fn caller(&self) -> FetchingNode {
-        let NodeParts { endpoint, rpc, transfer, fetch_receiver, .. } = &*self.parts;
-        let endpoint = endpoint.clone();
-        let rpc = rpc.clone();
-        let transfer = transfer.clone();
-        let receiver = fetch_receiver.clone();
-        let executor = endpoint.executor().for_class(WorkClass::Fetch);
-        FetchingNode { endpoint, executor, rpc, transfer, receiver, _node: self.parts.clone() }
+        self.files().list_shared(peer, path).await
     }
 }
 

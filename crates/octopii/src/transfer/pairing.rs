@@ -13,6 +13,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_files::internal::has_ipv6;
 use octopii_macros::compile_once;
 use octopii_transfer::{ReceivePolicy, TreePolicy};
 use octopii_transport::internal::join_with_ticket_over;
@@ -24,7 +25,6 @@ use self::admission::TicketAuthority;
 pub use self::error::PairingError;
 use self::message::PairingMessage;
 use self::node::{own_key, start};
-use crate::client::has_ipv6;
 use crate::config::EndpointSettings;
 use crate::data_dir::local_authority::state_dir;
 use crate::node::inbox::INBOX;
@@ -227,7 +227,7 @@ impl Pairing {
         let joined =
             join_with_ticket_over(transport, runtime.executor(), ticket, key, JOIN_TIMEOUT).await;
         let (identity, issuer) = joined.map_err(|e| PairingError::of_join(e, ticket))?;
-        let bind = crate::client::client_bind_address(&[issuer]);
+        let bind = octopii_files::internal::client_bind_address(&[issuer]);
         let (node, dir) = start(runtime, &identity, bind, &options, vfs, None).await?;
         Ok(Self { node, ticket: ticket.clone(), role: PairingRole::Holder { issuer }, _dir: dir })
     }

@@ -299,7 +299,8 @@ async fn interrupted_fetch_is_repeated_after_any_change_of_its_source() {
         let holder = start(config(home.path(), "a"), |node| node.share(&files)).await;
         let name = format!("files/{}", &path[..1]);
 
-        let node = start(config(home.path(), "b"), NodeBuilder::resume_by_destination).await;
+        let node = start(config(home.path(), "b"), |node| node).await;
+        node.transfer_service().resume_by_destination();
         let fetching = node.fetch(holder.local_addr(), name.as_str(), &copies).rate_limit(SLOW);
         let interrupting = async {
             tokio::time::sleep(Duration::from_secs(CHECKPOINT / SLOW + 2)).await;
@@ -314,7 +315,8 @@ async fn interrupted_fetch_is_repeated_after_any_change_of_its_source() {
         // The second offer can overtake the cancellation of the first.
         let jitter = Duration::from_millis(20);
         loopback::set_link(holder.local_addr(), Link { jitter, ..Link::default() });
-        let node = start(config(home.path(), "c"), NodeBuilder::resume_by_destination).await;
+        let node = start(config(home.path(), "c"), |node| node).await;
+        node.transfer_service().resume_by_destination();
         let fetching = node.fetch(holder.local_addr(), name.as_str(), &copies);
         fetching.retries(0).await.unwrap();
         assert!(fs::read(copies.join(path)).unwrap() == new, "{path} with {new_len} bytes");

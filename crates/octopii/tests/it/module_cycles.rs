@@ -10,9 +10,9 @@ const INDEPENDENT: [(&str, &str); 1] = [("octopii-transfer/sender", "octopii-tra
 /// Folder in which no module imports another one.
 const COMMANDS: &str = "octopii-cli/command";
 
-/// Folder with all layers of one feature, some below the node and some above it. Its modules count
-/// as those of its crate.
-const SLICE: &str = "octopii/release";
+/// Folders with all layers of one feature, some below the node and some above it. Their modules
+/// count as those of their crate.
+const SLICES: [&str; 2] = ["octopii/release", "octopii-files/release"];
 
 /// Maps modules like `octopii-wal/format/frame` to their code, without comments and unit tests.
 type Sources = BTreeMap<String, String>;
@@ -102,7 +102,11 @@ fn find_imports(sources: &Sources) -> Graph {
             .into_iter()
             .flat_map(|start| parse_paths(module, code, start))
         {
-            let lifted = |module: &str| module.replace(&format!("{SLICE}/"), &format!("{SLICE}::"));
+            let lifted = |module: &str| {
+                SLICES.iter().fold(module.to_owned(), |module, slice| {
+                    module.replace(&format!("{slice}/"), &format!("{slice}::"))
+                })
+            };
             let imported = &lifted(resolve(&path, &uses));
             let module = &lifted(module);
             // The first names that differ are modules of the same folder.

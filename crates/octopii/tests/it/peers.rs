@@ -50,7 +50,7 @@ fn chunks_and_messages_are_received_by_sender() {
         assert_eq!(got.unwrap(), "from c");
 
         // The order of a queue must be that of the arguments of `octopii send`.
-        assert!(!at_b.0.takes_any_order().await);
+        assert!(!a.files().takes_any_order(at_b.0.addr()).await);
     });
 }
 

@@ -17,12 +17,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use octopii::identity::{PeerRole, Rights};
-use octopii::internal::{direct, local_authority};
+use octopii::internal::local_authority;
 use octopii::release::{Follow, Release, Releases};
 use octopii::testing::{self, Configs};
 use octopii::transfer::TransferPlan;
 use octopii::vfs::RealVfs;
 use octopii::{Client, Code, IdentitySource, OctopiiNode, OctopiiRuntime};
+use octopii_files::internal::direct;
 use octopii_testkit::{eventually, simulated, world};
 use tempfile::TempDir;
 
@@ -420,9 +421,10 @@ fn source_that_changes_after_its_digest_gives_no_version() {
         let router =
             direct::serve(Arc::clone(&cell), own.node_id(), site.clone(), async |_| Ok(()));
         let host = plain_node(home.path(), "host").router(router).start(&runtime).await.unwrap();
-        cell.get_or_init(|| host.clone());
+        cell.get_or_init(|| host.files());
         fs::write(&source, "old").unwrap();
-        let sender = direct::Sender::new(&own, &source, TransferPlan::push()).await.unwrap();
+        let sender =
+            direct::Sender::new(&own.files(), &source, TransferPlan::push()).await.unwrap();
         overwrite(&source, "new");
         let error = sender.upload(&[host.local_addr()]).await.remove(0).unwrap_err();
         assert!(error.message.contains("the source has changed"), "{error}");

@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use octopii::OctopiiNode;
 use octopii::transfer::{TransferPlan, display_path};
+use octopii_files::internal::FileNode;
 use octopii_send::internal::{
     Event, Observer, PeerAnswer, PeerOutcome, ProgressFn, ProgressView, RelayedLine, SendItem,
     TransferKind, TransferStart, WatchReport,
@@ -26,7 +26,7 @@ use crate::plan::{Plan, PushContent};
 pub(super) struct EventPrinter<'a> {
     output: Output,
     /// `None` if a source host sends.
-    node: Option<&'a OctopiiNode>,
+    node: Option<&'a FileNode>,
     has_several_items: bool,
     lists_entries: bool,
     mirrored: RefCell<MirroredBars>,
@@ -34,7 +34,7 @@ pub(super) struct EventPrinter<'a> {
 }
 
 impl<'a> EventPrinter<'a> {
-    pub(super) fn new(output: Output, node: &'a OctopiiNode, plan: &Plan<PushContent>) -> Self {
+    pub(super) fn new(output: Output, node: &'a FileNode, plan: &Plan<PushContent>) -> Self {
         Self {
             node: Some(node),
             has_several_items: plan.items().len() > 1,

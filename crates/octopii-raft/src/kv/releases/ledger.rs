@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use octopii_transfer::internal::Batch;
 use octopii_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -82,17 +83,6 @@ pub struct VersionOrigin {
     pub publisher: Option<String>,
     /// Text of the publisher.
     pub note: Option<String>,
-}
-
-/// How many followers switch at a time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum Batch {
-    /// This number, which must not be 0.
-    Count(u32),
-    /// This share of the followers that run at the start, from 1 to 100. It is rounded down, but at
-    /// least one.
-    Percent(u8),
 }
 
 /// The options of a rollout.
@@ -208,32 +198,6 @@ impl ReleaseLedger {
             Ok((ledger, tracking)) => Ok(Self { tracking, ..ledger }),
             Err(_) => wire::decode(bytes),
         }
-    }
-}
-
-impl Batch {
-    /// Fails unless a batch has room for a follower.
-    #[doc(hidden)]
-    pub fn check(self) -> Result<(), String> {
-        match self {
-            Self::Count(1..) | Self::Percent(1..=100) => Ok(()),
-            _ => Err(
-                "the batch size must be a number of at least 1, or a percentage from 1% to 100%"
-                    .to_owned(),
-            ),
-        }
-    }
-
-    /// Returns the size of a batch among this number of `machines`.
-    #[doc(hidden)]
-    pub fn places(self, machines: usize) -> u32 {
-        let places = match self {
-            Self::Count(count) => count,
-            Self::Percent(share) => {
-                u32::try_from(machines * usize::from(share) / 100).unwrap_or(u32::MAX)
-            }
-        };
-        places.max(1)
     }
 }
 

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use super::ledger::{
-    Batch, ReleaseLedger, RolloutOptions, RolloutRecord, RolloutState, RolloutTracking,
-};
+use octopii_transfer::internal::Batch;
+
+use super::ledger::{ReleaseLedger, RolloutOptions, RolloutRecord, RolloutState, RolloutTracking};
 use super::rollback::{most_served, running, served_by};
 use super::rollout::{RolloutDecision, participants};
 use super::{

@@ -10,7 +10,7 @@
 use std::fs::File;
 use std::io::Write;
 
-use octopii::transfer::display_text;
+use octopii_transfer::display_text;
 use rustix::fs::OFlags;
 
 use super::format::now;

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::transfer::display_path;
+use octopii_transfer::display_path;
 use octopii_vfs::{RealVfs, Vfs};
 
 use super::{ArgumentPlace, SourceErrorReporter, SourceTree, split};

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use octopii::identity::state_dir;
+use octopii_files::internal::state_dir;
 
 const PAUSE_SECONDS: u64 = 60;
 
@@ -22,13 +22,13 @@ pub(super) fn begin(server: &str) -> io::Result<()> {
     failures.push((now(), server.to_owned()));
     let lines: String = failures.iter().map(|(at, server)| format!("{at} {server}\n")).collect();
 
-    let dir = state_dir().map_err(io::Error::other)?;
+    let dir = state_dir().ok_or_else(|| io::Error::other("the user has no state directory"))?;
     DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
     fs::write(dir.join(FILE), lines)
 }
 
 fn recent_failures() -> Vec<(u64, String)> {
-    let lines = state_dir().ok().and_then(|dir| fs::read_to_string(dir.join(FILE)).ok());
+    let lines = state_dir().and_then(|dir| fs::read_to_string(dir.join(FILE)).ok());
     let parse = |line: &str| {
         let (at, server) = line.split_once(' ')?;
         let at = at.parse().ok()?;

@@ -10,8 +10,8 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
-use octopii::internal::DatagramPath;
-use octopii::network::PeerStats;
+use octopii_transport::PeerStats;
+use octopii_transport::internal::DatagramPath;
 use tokio::time::{Instant, sleep};
 
 use super::pinger::{SshPinger, UDP_DELAY};
@@ -111,7 +111,7 @@ impl PathSelector<'_> {
     async fn choose_and_dial(&mut self, pinger: &mut SshPinger<'_>) -> io::Result<Route> {
         let route = self.choose(pinger).await?;
         // A transfer that resumes after a lost login can have dialled through the tunnel meanwhile.
-        self.host.node().peer(self.tunnel.addr).disconnect();
+        self.host.node().endpoint().disconnect(self.tunnel.addr);
         if matches!(route, Route::Udp(_)) && self.dial_udp(pinger).await? {
             return Ok(route);
         }

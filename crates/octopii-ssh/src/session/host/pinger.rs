@@ -4,7 +4,7 @@
 use std::io;
 use std::time::Duration;
 
-use octopii::internal::pipe::Pipe;
+use octopii_transport::internal::pipe::Pipe;
 use tokio::sync::watch;
 use tokio::time::sleep;
 

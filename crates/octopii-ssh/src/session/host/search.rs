@@ -5,8 +5,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use octopii::internal::pipe::Pipe;
-use octopii::internal::{Tunnels, UdpProbe};
+use octopii_transport::internal::pipe::Pipe;
+use octopii_transport::internal::{Tunnels, UdpProbe};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use octopii::internal::SentTotals;
+use octopii_transport::internal::SentTotals;
 use tokio::time::Instant;
 
 /// Share of the time for which data must have waited for UDP. Otherwise, the disk, the source or

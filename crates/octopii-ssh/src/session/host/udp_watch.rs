@@ -7,8 +7,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use octopii::Bytes;
-use octopii::internal::{DatagramPath, ECHO, SentTotals};
+use bytes::Bytes;
+use octopii_files::internal::ECHO;
+use octopii_transport::internal::{DatagramPath, SentTotals};
 use tokio::time::{Instant, sleep};
 
 use super::path::{CHECK_INTERVAL, PathSelector};

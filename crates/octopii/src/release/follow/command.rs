@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
+use octopii_files::internal::releases::{Installed, ReleaseHook};
 use octopii_transport::Executor;
 use tokio::sync::watch;
 
 use super::orders::FollowerOrders;
-use crate::release::hook::{Installed, ReleaseHook};
 
 /// Time in which a command can still finish after a rollback in batches has withdrawn its version.
 /// Its service may be back in the balancer already, and would die with the command.

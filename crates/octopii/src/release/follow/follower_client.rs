@@ -1,6 +1,7 @@
 //! The two conversations of a follower with its cluster: it watches the release, and it reports its
 //! own state.
 
+use octopii_files::internal::releases::{DeploySite, is_transient};
 use octopii_raft::internal::releases::{
     Change, FollowerActivity, FollowerDetail, FollowerPhase, FollowerProgress, FollowerReport,
 };
@@ -12,9 +13,7 @@ use tokio::sync::watch;
 use super::orders::FollowerOrders;
 use super::{Follow, FollowEvent, RETRY};
 use crate::client::deny_if_revoked;
-use crate::release::exchange::call::is_transient;
 use crate::release::handle::{RENEWAL, ReleaseSnapshot, Releases};
-use crate::release::local::site::DeploySite;
 use crate::release::protocol::View;
 
 /// What a follower says about itself.

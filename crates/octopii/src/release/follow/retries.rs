@@ -3,11 +3,11 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use octopii_files::internal::releases::is_transient;
 use octopii_rpc::{Code, Status};
 use tokio::time::Instant;
 
 use super::RETRY;
-use crate::release::exchange::call::is_transient;
 
 /// Pause after an error that needs an operator, such as a full disk. Also the interval of the
 /// removal of old versions.

@@ -11,6 +11,7 @@ mod steps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use octopii_files::internal::releases::{DeploySite, DeploySiteState, Installed, ReleaseDiskError};
 use octopii_raft::internal::releases::RolloutState;
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
@@ -22,9 +23,6 @@ use super::orders::FollowerOrders;
 use super::retries::{FailedAttempt, FollowerStep, LONG_PAUSE, StepError, StepRetryState};
 use super::{Follow, FollowEvent};
 use crate::release::handle::find;
-use crate::release::hook::Installed;
-use crate::release::local::error::ReleaseDiskError;
-use crate::release::local::site::{DeploySite, DeploySiteState};
 
 /// Interval in which an idle follower looks at its link.
 const LINK_CHECK: Duration = Duration::from_secs(5);

@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, try_unfold};
+use octopii_files::internal::releases::{VersionReader, VersionRepository};
 use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use serde_bytes::ByteBuf;
 
 use super::ReleaseReplicator;
-use crate::release::local::archive::VersionReader;
-use crate::release::local::repository::VersionRepository;
 use crate::release::protocol::ArchiveRequest;
 
 impl ReleaseReplicator {

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt;
+use octopii_files::internal::releases::{
+    TransferCallResponses, VerifyDepth, VersionRepository, done, label, respond,
+};
 use octopii_raft::internal::releases::{Change, check_name};
 use octopii_raft::{Consensus, ConsensusError};
 use octopii_rpc::{Code, Context, Status};
@@ -10,10 +13,6 @@ use octopii_transport::Right;
 use octopii_transport::internal::RUNS_OLDER_VERSION;
 
 use super::ReleaseReplicator;
-use crate::release::exchange::call::{TransferCallResponses, done, respond};
-use crate::release::exchange::transfers::label;
-use crate::release::local::manifest::VerifyDepth;
-use crate::release::local::repository::VersionRepository;
 use crate::release::protocol::{
     ARCHIVE, Demand, EXAMINE, FullView, ROOM, Read, UPDATE, View, WORK, Work,
 };

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use octopii_files::internal::releases::{
+    AbandonedCopies, BLOCK, FileSize, VersionRepository, device, short_digest, whole_size,
+};
 use octopii_raft::internal::releases::{Change, Content, ReleaseRecord};
 use octopii_rpc::Status;
 use octopii_transport::{Address, NodeId};
 
 use super::ReleaseReplicator;
-use crate::release::local::manifest::{FileSize, short_digest};
-use crate::release::local::removal::{AbandonedCopies, BLOCK, whole_size};
-use crate::release::local::repository::{VersionRepository, device};
 use crate::release::protocol::{Demand, Shortage};
 use crate::service::query_status;
 use crate::{Client, Config};

@@ -11,6 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
+use octopii_files::internal::releases::{
+    TransferCallResponses, VersionRepository, installed, label, outcome, plan_for, respond,
+};
 use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Context, Status};
 use octopii_transfer::{Progress, TransferPlan, TreeProgress};
@@ -20,9 +23,6 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::ReleaseReplicator;
-use crate::release::exchange::call::{TransferCallResponses, respond};
-use crate::release::exchange::transfers::{label, outcome, plan_for};
-use crate::release::local::repository::{VersionRepository, installed};
 use crate::release::protocol::Sending;
 
 /// A batch begins after this time without a new caller.

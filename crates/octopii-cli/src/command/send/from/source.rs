@@ -102,7 +102,8 @@ async fn send(
     let sources = order.sources.into_iter().map(Into::into).collect();
     let plan = Plan::of_source_host(&args, sources, delegation.hosts()).map_err(on_host)?;
 
-    let session = Session::start_delegated(runtime, delegation, output.ssh_events()).await?;
+    let session =
+        Session::start_delegated(runtime.executor(), delegation, output.ssh_events()).await?;
     let delivery = Delivery::over(session, output, stop);
 
     deliver(delivery, &plan, resumption).boxed_local().await

@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use octopii::release::Installed;
-use octopii::{NodeBuilder, OctopiiNode, OctopiiRuntime};
+use octopii_files::internal::{FileNode, FileNodeBuilder};
 use octopii_ssh::internal::remote::{AfterSwitch, JobHandler, RemoteSide};
 use octopii_ssh::internal::{Delegation, LoginExit, StopSignal};
 use octopii_testkit::loopback::{self, Link};
+use octopii_transport::Executor;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_local;
@@ -49,7 +50,7 @@ pub(super) struct Fleet {
 /// One run of the command, with the faults of its case.
 pub(super) struct Command {
     pub(super) case: Case,
-    pub(super) runtime: OctopiiRuntime,
+    pub(super) executor: Executor,
     pub(super) process: Arc<Process>,
     /// In the order of [`Case::all_hosts`].
     pub(super) hosts: Vec<HostRecord>,
@@ -114,7 +115,7 @@ impl Fleet {
         };
         let command = Rc::new(Command {
             case,
-            runtime: OctopiiRuntime::from_executor(loopback::executor()),
+            executor: loopback::executor(),
             process: Process::new(&self.user, ProcessDisk::default(), role),
             hosts: self.hosts.iter().map(record).collect(),
             recorder: Recorder::new(),
@@ -245,7 +246,7 @@ impl Command {
             matches!(self.case.job, JobKind::Release { breaks, .. } if breaks == Some(at));
         let jobs =
             HostJobs { command: Rc::clone(&self), runs: self.hosts[at].hooks.clone(), is_broken };
-        let side = RemoteSide { machine: process.clone(), runtime: &self.runtime, jobs: &jobs };
+        let side = RemoteSide { machine: process.clone(), executor: &self.executor, jobs: &jobs };
         let ended = side.serve(Box::new(stdin), Box::new(stdout), StopSignal::never()).await;
         tracing::info!("a remote side of host {at} exits: {ended:?}");
         process.exit();
@@ -272,17 +273,17 @@ impl JobHandler for HostJobs {
     fn serve_rsync(
         &self,
         _: &[u8],
-        _: NodeBuilder,
-        _: Arc<OnceLock<OctopiiNode>>,
-    ) -> (NodeBuilder, String) {
+        _: FileNodeBuilder,
+        _: Arc<OnceLock<FileNode>>,
+    ) -> (FileNodeBuilder, String) {
         unreachable!("no job is that of rsync")
     }
 
     fn send(&self, delegation: Delegation, job: DuplexStream) -> BoxFuture<'_, io::Result<()>> {
         let command = Rc::clone(&self.command);
         let serving = spawn_local(async move {
-            let Command { case, runtime, recorder, .. } = &*command;
-            source_host::serve(case, runtime, &recorder.for_next_sender(), delegation, job).await
+            let Command { case, executor, recorder, .. } = &*command;
+            source_host::serve(case, executor, &recorder.for_next_sender(), delegation, job).await
         });
         Box::pin(async { serving.await.unwrap() })
     }

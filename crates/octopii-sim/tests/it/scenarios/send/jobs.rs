@@ -173,7 +173,7 @@ async fn run_command(
         return source_host::delegate(source, hosts, items, recorder, &mut stop).await;
     }
 
-    let session = Session::start(&command.runtime, &hosts, recorder.ssh_events(), &|it| it).await;
+    let session = Session::start(&command.executor, &hosts, recorder.ssh_events(), &|it| it).await;
     let session = session.unwrap();
     let result = match command.case.job {
         JobKind::Get => get(&command.case, &session, &places.destinations[0], &mut stop).await,

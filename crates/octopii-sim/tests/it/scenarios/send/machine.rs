@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use octopii::internal::BulkRoute;
-use octopii::{Config, NodeBuilder, OctopiiNode};
+use octopii_files::internal::{FileNodeBuilder, FileNodeOptions};
 use octopii_ssh::internal::{LoginOptions, LoginProgram, Machine, Superseded};
 use octopii_testkit::loopback::{self, Link};
 use octopii_transport::{DatagramSocket, Executor};
@@ -112,19 +112,20 @@ impl Machine for Process {
         loopback::executor()
     }
 
-    fn node_builder(&self, mut config: Config) -> io::Result<NodeBuilder> {
-        let socket = loopback::bind(SocketAddr::new(self.computer.ip, config.bind.port()))?;
-        config.bind = socket.local_addr()?;
-        loopback::set_link(config.bind, self.computer.link);
+    fn node_builder(&self, mut options: FileNodeOptions) -> io::Result<FileNodeBuilder> {
+        let socket =
+            loopback::bind(SocketAddr::new(self.computer.ip, options.endpoint.bind.port()))?;
+        options.endpoint.bind = socket.local_addr()?;
+        loopback::set_link(options.endpoint.bind, self.computer.link);
         loopback::set_downlink(
-            config.bind,
+            options.endpoint.bind,
             Link { rate: self.computer.link.rate, ..Link::default() },
         );
         *self.socket.0.lock() = Some(socket);
         self.started.get_or_init(Instant::now);
 
-        config.transfer.state_dir = Some(self.computer.state_dir.clone());
-        let builder = OctopiiNode::builder(config).vfs(Arc::new(self.disk.clone()));
+        options.transfer.state_dir = Some(self.computer.state_dir.clone());
+        let builder = FileNodeBuilder::new(options).vfs(Arc::new(self.disk.clone()));
         Ok(builder.socket(Arc::new(self.socket.clone()), rand::random()))
     }
 

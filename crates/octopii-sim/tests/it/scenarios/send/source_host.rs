@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use futures_util::FutureExt;
-use octopii::OctopiiRuntime;
 use octopii::transfer::TransferPlan;
 use octopii_send::internal::{
     DelegatedPlan, Destinations, SendFromJob, SendItem, SendJob, SendMode, SendPlan, SourceHost,
@@ -17,6 +16,7 @@ use octopii_ssh::internal::{
     Delegation, Error, HostPath, LoginBroker, Permit, Permits, ReceivePermissions, Session,
     SessionPlan, StopSignal, Task, read_value, write_value,
 };
+use octopii_transport::Executor;
 use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::sync::mpsc;
 
@@ -71,7 +71,7 @@ impl SourcePlanner for KnownItems {
 /// Runs the plan that arrives on the stream of the `job`, until the command closes that stream.
 pub(super) async fn serve(
     case: &Case,
-    runtime: &OctopiiRuntime,
+    executor: &Executor,
     recorder: &Recorder,
     delegation: Delegation,
     mut job: DuplexStream,
@@ -97,7 +97,7 @@ pub(super) async fn serve(
         let item = |(path, kind, _)| SendItem::new(path, kind, &options);
         let items: Vec<_> = request.sources.into_iter().map(Into::into).map(item).collect();
 
-        let session = Session::start_delegated(runtime, &delegation, recorder.ssh_events()).await;
+        let session = Session::start_delegated(executor, &delegation, recorder.ssh_events()).await;
         let session = session.unwrap();
         let plan = SendPlan { items: &items, options: &options, mode: SendMode::Copy };
         let job = SendJob { node: session.node(), plan, observer: recorder };

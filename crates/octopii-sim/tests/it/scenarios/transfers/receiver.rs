@@ -63,7 +63,7 @@ impl Observer for WatchedCopy {
         if matches!(call, Call::Write | Call::SetMetadata) && is_due(&self.signal_after) {
             self.trace.record("receiver", format_args!("signal before a change of {path:?}"), &[]);
             *self.at_signal.lock() = Some(self.disk.direct().tree(COPY.as_ref()));
-            self.node.lock().iter().for_each(OctopiiNode::abort_transfers);
+            self.node.lock().iter().for_each(|node| node.files().abort_transfers());
         }
         // Metadata that cannot be set is only a warning, so such calls do not fail.
         if call == Call::Write && is_due(&self.error_after) {

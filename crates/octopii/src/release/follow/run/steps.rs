@@ -1,19 +1,18 @@
 //! What a follower does in each step.
 
+use octopii_files::internal::releases::{
+    DeploySite, DeploySiteState, ReleaseDiskError, ReleaseTransfers, VerifyDepth, VersionRetention,
+    whole_size,
+};
 use octopii_raft::internal::releases::{Content, FollowerActivity};
 use octopii_rpc::{Code, Status};
 
 use super::FollowerLoop;
-use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::release::follow::FollowEvent;
 use crate::release::follow::command::{CommandOutcome, RunningCommand};
 use crate::release::follow::orders::FollowerOrders;
 use crate::release::follow::retries::{ATTEMPTS, FailedAttempt, FollowerStep, StepError};
 use crate::release::handle::Releases;
-use crate::release::local::error::ReleaseDiskError;
-use crate::release::local::manifest::VerifyDepth;
-use crate::release::local::removal::whole_size;
-use crate::release::local::site::{DeploySite, DeploySiteState, VersionRetention};
 use crate::release::requests::WantedVersion;
 
 /// A version that is about to arrive.

@@ -1,0 +1,8 @@
+//! Transfers that a node starts, and the options that they share with fetches.
+
+mod methods;
+pub(crate) mod options;
+pub(crate) mod send;
+mod setters;
+pub(crate) mod source;
+pub(crate) mod watch;
