@@ -140,6 +140,15 @@ pub(crate) struct SharedServiceState {
     pub(crate) abort: AbortFlag,
     /// Set if the connections to the peers have carriers.
     pub(crate) reconnect: Arc<OnceLock<Arc<dyn Reconnect>>>,
+    /// Set by the first directory that is sent.
+    pub(crate) machine_marks: Arc<OnceLock<MachineMarks>>,
+}
+
+/// The hashes that tell a receiver which machine a directory comes from.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MachineMarks {
+    pub(crate) host: [u8; 16],
+    pub(crate) installation: [u8; 16],
 }
 
 impl SharedServiceState {
@@ -158,6 +167,7 @@ impl SharedServiceState {
             search_memory: Arc::new(Semaphore::new(SEARCH_MEMORY)),
             abort: AbortFlag::default(),
             reconnect: Arc::default(),
+            machine_marks: Arc::default(),
         }
     }
 

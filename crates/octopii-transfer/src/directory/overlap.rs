@@ -13,11 +13,12 @@
 //! listing. A `get` over several ssh connections checks the sources of each connection separately.
 
 use std::collections::BTreeSet;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use octopii_vfs::internal::read_file;
-use octopii_vfs::{Attributes, RealVfs, Vfs};
+use octopii_vfs::{Attributes, DirHandle, EntryKind, RealVfs, Vfs};
 
 use super::protocol::{GreetingMessage, MAX_MARKS};
 use crate::{Digest, Exclude, FailureCode, TransferError, TransferPlan, display_path};
@@ -93,26 +94,19 @@ impl SourceOverlap {
     }
 }
 
-/// Returns the greeting of the sender of `source`, whose copy has this `name`. Blocks.
+/// Returns the greeting of the sender of `source`, which proposes this `name` for its copy. Blocks.
 pub(crate) fn greet(
     vfs: &dyn Vfs,
     source: &Path,
     name: &Path,
     plan: &TransferPlan,
 ) -> GreetingMessage {
-    let others = plan.all_sources.iter();
-    let above = others.clone().flat_map(|(path, _)| path.ancestors()).chain(source.ancestors());
-    let namesakes: BTreeSet<_> =
-        above.filter(|dir| dir.file_name() == Some(name.as_os_str()) && *dir != source).collect();
-    let own = marks(vfs, source);
+    let reader = MarkReader::new(vfs);
+    let own = reader.with_ancestors(source);
     let own_whole = if plan.exclude == Exclude::default() { own.first().copied() } else { None };
-    let whole = own_whole
-        .into_iter()
-        .chain(others.filter(|(_, is_whole)| *is_whole).filter_map(|(path, _)| mark_at(vfs, path)));
-    // A mark that appears twice would tell the caller of a fetch that it has guessed a name above
-    // the share.
-    let further =
-        namesakes.iter().filter(|dir| !source.starts_with(dir)).filter_map(|dir| mark_at(vfs, dir));
+    let others = plan.all_sources.iter().filter(|(_, is_whole)| *is_whole);
+    let whole = own_whole.into_iter().chain(others.filter_map(|(path, _)| reader.at(path)));
+    let further = namesakes(source, name, plan).into_iter().filter_map(|dir| mark_at(vfs, dir));
     let marks: Vec<_> = own.into_iter().chain(further).take(MAX_MARKS).collect();
     let whole =
         if plan.delete { whole.take(MAX_MARKS - marks.len()).collect() } else { Vec::new() };
@@ -121,10 +115,70 @@ pub(crate) fn greet(
     GreetingMessage { reports_corrections, sends_digests, can_describe_source: true, marks, whole }
 }
 
+/// Fails if the receiver has chosen another `name` than the greeting assumed, and its directory with
+/// the mark `destination` contains another source of the command. Blocks.
+pub(crate) fn check_renamed(
+    vfs: &dyn Vfs,
+    source: &Path,
+    name: &Path,
+    plan: &TransferPlan,
+    destination: u64,
+) -> Result<(), TransferError> {
+    let is_destination = |dir| mark_at(vfs, dir) == Some(destination);
+    if namesakes(source, name, plan).into_iter().any(is_destination) {
+        return Err(refusal(IN_DESTINATION));
+    }
+    Ok(())
+}
+
+/// Returns the directories with this `name` that are or contain another source of the command.
+fn namesakes<'a>(source: &Path, name: &Path, plan: &'a TransferPlan) -> BTreeSet<&'a Path> {
+    // Comparing bytes is far faster than parsing each of thousands of paths.
+    let has_name = |path: &&PathBuf| {
+        let mut parts = path.as_os_str().as_bytes().split(|byte| *byte == b'/');
+        parts.any(|part| part == name.as_os_str().as_bytes())
+    };
+    let others = plan.all_sources.iter().map(|(path, _)| path).filter(has_name);
+    // The greeting has the directories above the source already. A mark that appears twice would
+    // tell the caller of a fetch that it has guessed a name above the share.
+    let above = others.flat_map(|path| path.ancestors()).filter(|dir| !source.starts_with(dir));
+    above.filter(|dir| dir.file_name() == Some(name.as_os_str())).collect()
+}
+
 /// Returns the marks of the directory at `path` and of those above it. `path` has no symbolic
 /// links.
 pub(crate) fn marks(vfs: &dyn Vfs, path: &Path) -> Vec<u64> {
-    path.ancestors().take(MAX_MARKS).map(|dir| mark_at(vfs, dir).unwrap_or(UNKNOWN)).collect()
+    MarkReader::new(vfs).with_ancestors(path)
+}
+
+/// Reads the marks of many directories through one handle, which costs less than opening each.
+struct MarkReader<'a> {
+    vfs: &'a dyn Vfs,
+    /// The directory `/`.
+    top: Option<DirHandle>,
+}
+
+impl<'a> MarkReader<'a> {
+    fn new(vfs: &'a dyn Vfs) -> Self {
+        let top = if vfs.is_simulated() { None } else { vfs.open_dir(Path::new("/")).ok() };
+        Self { vfs, top }
+    }
+
+    fn with_ancestors(&self, path: &Path) -> Vec<u64> {
+        let above = path.ancestors().skip(1).map(|dir| self.at(dir));
+        let all = std::iter::once(mark_at(self.vfs, path)).chain(above);
+        all.take(MAX_MARKS).map(|mark| mark.unwrap_or(UNKNOWN)).collect()
+    }
+
+    fn at(&self, dir: &Path) -> Option<u64> {
+        let below_top = self.top.as_ref().zip(dir.strip_prefix("/").ok());
+        match below_top.and_then(|(top, path)| top.attributes(path).ok()) {
+            Some(found) if found.kind == EntryKind::Directory => Some(mark(&found)),
+            Some(found) if found.kind == EntryKind::File => None,
+            // The handle follows no link.
+            _ => mark_at(self.vfs, dir),
+        }
+    }
 }
 
 fn mark_at(vfs: &dyn Vfs, dir: &Path) -> Option<u64> {

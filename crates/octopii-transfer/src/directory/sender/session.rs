@@ -29,7 +29,7 @@ use super::walk::{ListedEntry, SourceWalk};
 use crate::directory::messages::{
     TreeMessage, enqueue, read_message, read_messages, write_messages,
 };
-use crate::directory::overlap::greet;
+use crate::directory::overlap::{check_renamed, greet};
 use crate::directory::protocol::{
     self, ATTRIBUTE_WINDOW, MAX_WARNINGS, OpenMessage, PAGE_BYTES, PAGE_ENTRIES, PageFormat,
     ReadyMessage, Tag, WINDOW, WelcomeMessage,
@@ -72,24 +72,15 @@ impl TreeSender {
         }
     }
 
-    /// Returns whether the greeting goes with the open message, which saves a round trip. To
-    /// protect other sources, it needs the name that the receiver chooses.
-    fn greets_at_once(&self) -> bool {
-        self.plan.all_sources.len() <= 1
-    }
-
-    /// Sends the open message, and returns the answer.
+    /// Sends the open message and the greeting, and returns the answer.
     async fn offer(
         &self,
         send: &mut SendStream,
         recv: &mut RecvStream,
         open: &OpenMessage,
     ) -> Result<TreeMessage, TransferError> {
-        let mut opening = protocol::opening(open);
-        if self.greets_at_once() {
-            opening = [opening, self.greeting(&open.name).await].concat().into();
-        }
-        let sent = send.write_chunk(opening).await;
+        let opening = [protocol::opening(open), self.greeting(&open.name).await].concat();
+        let sent = send.write_chunk(opening.into()).await;
         match read_message(recv).await {
             Ok(message) => Ok(message),
             // The transport of the receiver resets streams of a kind without an acceptor.
@@ -121,17 +112,17 @@ impl TreeSender {
         mut recv: RecvStream,
         mut walk: SourceWalk,
     ) -> Result<(PathBuf, Digest), TransferError> {
-        let answer = self.offer(&mut send, &mut recv, &self.opening()?).await?;
+        let open = self.opening()?;
+        let answer = self.offer(&mut send, &mut recv, &open).await?;
         let ready = self.read_ready(answer)?;
         let _in_flight = connection.queue_for(self.shared.class, StreamKind::Tree).start();
 
         let ReadyMessage { decompresses, has_directories_last, name } = ready;
-        if !self.greets_at_once() {
-            send.write_chunk(self.greeting(&name).await).await.map_err(TransferError::Lost)?;
-        }
         walk.has_directories_last = has_directories_last;
         self.state.lock().has_directories_last = has_directories_last;
+        let is_renamed = name != open.name;
         let name = PathBuf::from(OsString::from_vec(name));
+        let new_name = is_renamed.then(|| name.clone());
         let compress = if decompresses { self.plan.compress } else { None };
 
         send.limit_backlog();
@@ -148,7 +139,7 @@ impl TreeSender {
         let pages = out.clone();
         let packs = out.clone();
         let sending_content = async move {
-            self.send_preamble(&pages, &mut walk).await?;
+            self.send_preamble(&pages, &mut walk, new_name).await?;
             let serving = FileSender::start(self, connection, packs, compress).await;
             tokio::try_join!(self.send_manifest(walk, pages), serving.run())?;
             Ok::<_, TransferError>(())
@@ -230,11 +221,12 @@ impl TreeSender {
     }
 
     /// Adapts the walk to the receiver, and sends what precedes the manifest: the description of
-    /// the source, and the patterns.
+    /// the source, and the patterns. `new_name` is set if the receiver has chosen another name.
     async fn send_preamble(
         &self,
         pages: &mpsc::Sender<Bytes>,
         walk: &mut SourceWalk,
+        new_name: Option<PathBuf>,
     ) -> Result<(), TransferError> {
         // A receiver that ignores the greeting would not notice that it removes the source. Such a
         // receiver stays idle. A silent one has failed after one idle timeout.
@@ -246,6 +238,12 @@ impl TreeSender {
                 return Err(TransferError::Protocol(&OLDER_RECEIVER));
             }
         };
+
+        if let Some(name) = new_name
+            && self.plan.all_sources.len() > 1
+        {
+            self.check_renamed(name, welcome.destination).await?;
+        }
 
         let is_partial = self.plan.changed.as_ref().is_some_and(|dirs| !dirs.is_all());
         walk.has_optional = is_partial && self.plan.exclude.has_search();
@@ -269,6 +267,14 @@ impl TreeSender {
             enqueue(pages, protocol::exclude(&protected)).await?;
         }
         Ok(())
+    }
+
+    async fn check_renamed(&self, name: PathBuf, destination: u64) -> Result<(), TransferError> {
+        let vfs = Arc::clone(&self.shared.vfs);
+        let source = Arc::clone(&self.source);
+        let plan = Arc::clone(&self.plan);
+        let check = move || check_renamed(&*vfs, &source.path, &name, &plan, destination);
+        self.shared.executor.blocking(check).await
     }
 
     fn opening(&self) -> Result<OpenMessage, TransferError> {
@@ -317,16 +323,18 @@ impl TreeSender {
                 changed.await;
             }
             let activity = Arc::clone(&self.activity);
-            let (rest, steps, body) = self
-                .shared
-                .executor
-                .blocking(move || {
-                    next_page(&mut walk, &activity).map(|(steps, body)| (walk, steps, body))
-                })
-                .await?;
+            let reading = move || next_page(&mut walk, &activity).map(|page| (walk, page));
+            let (rest, page) = self.shared.executor.blocking(reading).await?;
+            let ManifestPage { steps, body, is_last } = page;
             walk = rest;
             self.settle_unlisted(walk.take_unlisted());
-            if steps.is_empty() {
+            if !steps.is_empty() {
+                manifest.update(&body);
+                let page = protocol::page(steps.len(), &body, PageFormat::Extended);
+                self.state.lock().add(steps);
+                enqueue(&out, page).await?;
+            }
+            if is_last {
                 let manifest = Digest(manifest.digest());
                 let entries = {
                     let mut state = self.state.lock();
@@ -341,10 +349,6 @@ impl TreeSender {
                 }
                 return enqueue(&out, protocol::end(entries, manifest)).await;
             }
-            manifest.update(&body);
-            let page = protocol::page(steps.len(), &body, PageFormat::Extended);
-            self.state.lock().add(steps);
-            enqueue(&out, page).await?;
         }
     }
 
@@ -518,17 +522,27 @@ async fn await_receipts(working: impl Future, connection: &Connection) {
     }
 }
 
-/// Returns the entries of the next page and their encoding. Both are empty at the end. Blocks.
+/// The entries of a page, and their encoding.
+struct ManifestPage {
+    steps: Vec<ListedEntry>,
+    body: Vec<u8>,
+    /// Whether the walk has ended. Such a page can be empty.
+    is_last: bool,
+}
+
+/// Reads the next page. Blocks.
 fn next_page(
     walk: &mut SourceWalk,
     activity: &TransferActivity,
-) -> Result<(Vec<ListedEntry>, Vec<u8>), TransferError> {
+) -> Result<ManifestPage, TransferError> {
     let mut steps = Vec::new();
     let mut body = Vec::new();
     while steps.len() < PAGE_ENTRIES && body.len() < PAGE_BYTES {
-        let Some(step) = walk.next(&|| activity.work())? else { break };
+        let Some(step) = walk.next(&|| activity.work())? else {
+            return Ok(ManifestPage { steps, body, is_last: true });
+        };
         protocol::put_entry(&mut body, &step.entry, PageFormat::Extended);
         steps.push(step);
     }
-    Ok((steps, body))
+    Ok(ManifestPage { steps, body, is_last: false })
 }

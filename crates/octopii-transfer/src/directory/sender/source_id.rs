@@ -9,7 +9,7 @@ use octopii_vfs::internal::{create_dir_all_durable, read_file};
 use octopii_vfs::{Vfs, VfsDir, create_file_durable};
 
 use crate::directory::protocol::{OriginHash, TreeOrigin, directory_mark, origin_mark};
-use crate::shared::SharedServiceState;
+use crate::shared::{MachineMarks, SharedServiceState};
 use crate::{Digest, TransferPlan};
 
 /// File with a random id, in the state directory.
@@ -50,24 +50,45 @@ impl SourceId {
         if plan.source_id.is_some() {
             return Self { digest, origin: TreeOrigin::default() };
         }
-        let host = HOST.map(|path| read_file(vfs, Path::new(path), 1024).unwrap_or_default());
-        let installation = shared.options.state_dir.as_ref().and_then(|dir| {
-            installation(vfs, dir)
-                .inspect_err(|e| {
-                    tracing::debug!("cannot store the installation id in the state directory: {e}");
-                })
-                .ok()
-        });
+        let MachineMarks { host, installation } = machine_marks(shared);
         let typed =
             plan.typed_path.as_ref().map_or_else(|| typed.to_owned(), |path| typed_path(vfs, path));
         let origin = TreeOrigin {
-            host: origin_mark(&host.join(&0)),
-            installation: installation.unwrap_or_default(),
+            host,
+            installation,
             directory: directory_mark(dir, Path::new("")).unwrap_or_default(),
             path: origin_mark(typed.as_os_str().as_bytes()),
         };
         Self { digest, origin }
     }
+}
+
+/// Returns the marks of this machine. The service reads them once. Blocks.
+fn machine_marks(shared: &SharedServiceState) -> MachineMarks {
+    if let Some(known) = shared.machine_marks.get() {
+        return *known;
+    }
+
+    let vfs = &*shared.vfs;
+    let files = HOST.map(|path| read_file(vfs, Path::new(path), 1024));
+    // Another error can pass, such as a lack of descriptors.
+    let is_certain = files.iter().all(|file| file.as_ref().err().is_none_or(is_lasting));
+    let host = origin_mark(&files.map(Result::unwrap_or_default).join(&0));
+    let state_dir = shared.options.state_dir.as_ref();
+    match state_dir.map_or(Ok(OriginHash::default()), |dir| installation(vfs, dir)) {
+        Ok(installation) if !is_certain => MachineMarks { host, installation },
+        Ok(installation) => {
+            *shared.machine_marks.get_or_init(|| MachineMarks { host, installation })
+        }
+        Err(e) => {
+            tracing::debug!("cannot store the installation id in the state directory: {e}");
+            MachineMarks { host, installation: OriginHash::default() }
+        }
+    }
+}
+
+fn is_lasting(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
 }
 
 /// Makes `path` absolute, but keeps its symbolic links, also those that lead to the working

@@ -308,6 +308,35 @@ async fn source_in_the_destination_is_refused() {
     assert!(tree.join("build/deep/index").exists());
 }
 
+/// Stores each directory as `tree`, whatever its name is.
+struct AsTree(PathBuf);
+
+impl TreePolicy for AsTree {
+    fn accept(&self, _: &TreeOffer) -> Result<TreeDestination, Refusal> {
+        let to = TreeDestination::new(&self.0, "tree");
+        Ok(TreeDestination { existing: Existing::Replace, delete: true, ..to })
+    }
+
+    fn received(&self, _: ReceivedTree) {}
+}
+
+#[simulated]
+async fn other_source_in_the_destination_is_refused_under_any_name() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    b.transfer.receive_trees("tree", AsTree(b.inbox()));
+    put(&a.tree(), "file", b"");
+    put(&b.inbox(), "tree/build/index", b"");
+    let sources = [a.tree(), b.inbox().join("tree/build")];
+    let sources = sources.map(|path| (path.canonicalize().unwrap(), true));
+    for name in ["tree", "other"] {
+        let mut plan = mirror();
+        plan.set_name(Some(name.to_owned())).set_all_sources(sources.clone().into());
+        let error = a.transfer.send_tree(b.addr(), a.tree(), plan).await.unwrap_err().to_string();
+        assert!(error.contains("the source is the destination, or lies inside it"), "{error}");
+    }
+    assert_eq!(names(&b.inbox().join("tree")), ["build"]);
+}
+
 #[simulated]
 async fn destination_in_the_source_must_be_excluded() {
     let (a, b) = (Node::new(1), Node::new(2));
@@ -366,7 +395,9 @@ impl VfsLayer for Hiding {
     }
 
     fn open_dir(&self, path: &Path) -> io::Result<DirHandle> {
-        if path == self.0 { Err(io::ErrorKind::NotFound.into()) } else { RealVfs.open_dir(path) }
+        // A handle to `/` would lead there too.
+        let is_hidden = path == self.0 || path == Path::new("/");
+        if is_hidden { Err(io::ErrorKind::NotFound.into()) } else { RealVfs.open_dir(path) }
     }
 }
 

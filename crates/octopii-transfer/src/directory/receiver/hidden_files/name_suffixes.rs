@@ -4,9 +4,9 @@
 //! The index is a file in the state directory, with the owner of number n in slot n. It only saves
 //! time, and is not synced: the receiver looks at every copy without a valid slot.
 
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::{io, iter};
 
 use octopii_vfs::{FileHandle, OpenMode, Vfs};
 
@@ -42,6 +42,12 @@ impl<'a> NameSuffixIndex<'a> {
 
     /// Returns all numbers from 0 on, except those of copies that the sender cannot update.
     pub(crate) fn candidates(&self, claim: &WriteRequest) -> impl Iterator<Item = u64> {
+        // Most transfers get the name without a number, and need not open the index.
+        let numbered = iter::once_with(|| self.indexed(claim).filter(|n| *n > 0));
+        iter::once(0).chain(numbered.flatten())
+    }
+
+    fn indexed(&self, claim: &WriteRequest) -> impl Iterator<Item = u64> {
         let file = self.path.as_ref().and_then(|path| self.vfs.open(path, OpenMode::Read).ok());
         let slots = file.as_ref().and_then(|file| file.len().ok()).unwrap_or(0) / SLOT as u64;
 
