@@ -1,6 +1,7 @@
 //! State that all incoming chunks of a service share.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,6 +17,7 @@ use crate::receiver::delivery::ChunkHandler;
 use crate::receiver::early_acks::EarlyAcks;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::resume_claims::ResumeClaims;
+use crate::receiver::partial::shared_syncs::{SyncGroups, SyncMember, SyncStage};
 use crate::receiver::partial::sweep::PartialFileSweeper;
 use crate::receiver::relay::store::RelayStore;
 use crate::receiver::status::finished::FinishedFile;
@@ -54,6 +56,7 @@ pub(crate) struct ReceiverState {
     /// Record of finished transfers for the next process, if there is a state directory.
     pub(crate) outcomes: Option<Arc<FinishedFile>>,
     slots: Arc<Semaphore>,
+    sync_groups: Arc<SyncGroups>,
     pub(crate) early_acks: Arc<EarlyAcks>,
     /// Chunks that other receivers can fetch from this node.
     pub(crate) relay_store: Arc<RelayStore>,
@@ -150,10 +153,10 @@ impl ReceiverState {
             service: Arc::new(self.service.for_receiving(class)),
             resources: StorageResources {
                 memory: MemoryBudget::new(options.max_memory),
-                sync_groups: Arc::default(),
                 ..self.resources.clone()
             },
             slots: Arc::new(Semaphore::new(slots)),
+            sync_groups: Arc::default(),
             early_acks: Arc::new(EarlyAcks::new(options.idle_timeout)),
             relay_store: RelayStore::new(slots.saturating_mul(LENT_PER_SLOT)),
             ..self.clone()
@@ -193,8 +196,7 @@ impl ReceiverState {
                 vfs: Arc::clone(vfs),
                 memory: MemoryBudget::new(options.max_memory),
                 latest_numbers: Arc::default(),
-                sync_groups: Arc::default(),
-                sender: None,
+                sync_member: None,
                 min_free_space: options.min_free_space,
                 promised_space: 0,
                 max_sparse_size: options.max_sparse_size,
@@ -208,6 +210,7 @@ impl ReceiverState {
             failed_syncs: Arc::default(),
             outcomes,
             slots: Arc::new(Semaphore::new(options.max_incoming)),
+            sync_groups: Arc::default(),
             early_acks: Arc::new(EarlyAcks::new(options.idle_timeout)),
             relay_store: RelayStore::new(options.max_incoming.saturating_mul(LENT_PER_SLOT)),
             policies: Arc::default(),
@@ -269,13 +272,23 @@ impl ReceiverState {
         })
     }
 
+    /// Lets a transfer share its syncs with the others of its sender. Returns `None` in a
+    /// simulation, which runs one blocking call at a time.
+    pub(crate) fn announce_syncs(
+        &self,
+        sender: SocketAddr,
+        stage: SyncStage,
+    ) -> Option<Arc<SyncMember>> {
+        (!self.executor.is_simulated()).then(|| self.sync_groups.announce(sender, stage))
+    }
+
     /// Returns the resources and limits for a chunk that has its slot.
     pub(crate) fn resources_of(&self, offer: &Offer) -> StorageResources {
         let promised_space = self.parents(offer).map_or(0, |parents| parents.promised_space(offer));
         StorageResources {
             promised_space,
             has_one_user: self.has_one_user.load(Ordering::Relaxed),
-            sender: Some(self.resources.sync_groups.announce(offer.remote_addr)),
+            sync_member: self.announce_syncs(offer.remote_addr, SyncStage::File),
             ..self.resources.clone()
         }
     }

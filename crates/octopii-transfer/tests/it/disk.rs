@@ -12,7 +12,7 @@ use octopii_transfer::{
     ChunkSource, Destination, Existing, FailureCode, InboxPolicy, Progress, TransferError,
     TransferOptions,
 };
-use octopii_vfs::{RealVfs, Vfs};
+use octopii_vfs::{DirHandle, DirLayer, RealVfs, Vfs, VfsDir};
 
 use crate::nodes::{BLOCK, Event, Node, content, names, quick};
 use crate::recording::{Op, RecordingVfs};
@@ -73,9 +73,37 @@ async fn ack_follows_the_policy() {
     }
 }
 
-/// Records the directories that are synced by their path.
-#[derive(Debug, Default)]
-struct SyncedDirs(Mutex<Vec<PathBuf>>);
+/// Records the directories that are synced by their path, or with their whole file system.
+#[derive(Debug)]
+struct SyncedDirs {
+    synced: Arc<Mutex<Vec<PathBuf>>>,
+    has_syncfs: bool,
+}
+
+#[derive(Debug)]
+struct OpenSyncedDir {
+    dir: DirHandle,
+    path: PathBuf,
+    synced: Arc<Mutex<Vec<PathBuf>>>,
+    has_syncfs: bool,
+}
+
+impl DirLayer for OpenSyncedDir {
+    fn inner(&self) -> &dyn VfsDir {
+        &*self.dir
+    }
+
+    fn is_file_system_sync_reliable(&self) -> bool {
+        self.has_syncfs
+    }
+
+    fn sync_file_system(&self) -> io::Result<()> {
+        if self.has_syncfs {
+            self.synced.lock().unwrap().extend(self.path.ancestors().map(Path::to_owned));
+        }
+        Ok(())
+    }
+}
 
 impl octopii_vfs::VfsLayer for SyncedDirs {
     fn inner(&self) -> &dyn Vfs {
@@ -83,8 +111,17 @@ impl octopii_vfs::VfsLayer for SyncedDirs {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.0.lock().unwrap().push(path.to_owned());
+        self.synced.lock().unwrap().push(path.to_owned());
         RealVfs.sync_dir(path)
+    }
+
+    fn open_dir(&self, path: &Path) -> io::Result<DirHandle> {
+        Ok(Arc::new(OpenSyncedDir {
+            dir: RealVfs.open_dir(path)?,
+            path: path.to_owned(),
+            synced: Arc::clone(&self.synced),
+            has_syncfs: self.has_syncfs,
+        }))
     }
 }
 
@@ -92,25 +129,27 @@ impl octopii_vfs::VfsLayer for SyncedDirs {
 /// lose all files in it.
 #[simulated]
 async fn name_of_an_existing_inbox_is_synced() {
-    for content in ["new file", "existing file", "directory"] {
-        let synced = Arc::new(SyncedDirs::default());
+    for content in ["new file", "existing file", "directory", "directory without syncfs"] {
+        let has_syncfs = content == "directory";
+        let vfs = Arc::new(SyncedDirs { synced: Arc::default(), has_syncfs });
         // Without a state directory, the record of a directory would cause the same sync.
         let state = tempfile::tempdir().unwrap();
         let options = TransferOptions { state_dir: Some(state.path().to_owned()), ..quick() };
-        let (a, b) = (Node::new(1), Node::with(2, Arc::clone(&synced) as _, options));
+        let (a, b) = (Node::new(1), Node::with(2, Arc::clone(&vfs) as _, options));
         RealVfs.create_dir_all(&b.inbox()).unwrap();
         let _inboxes = (b.open_inbox(), b.open_trees(|inbox| inbox));
         if content == "existing file" {
             b.source("inbox/f", b"content");
         }
-        if content == "directory" {
+        if content.starts_with("directory") {
             a.send_tree(&b).await.unwrap();
         } else {
             let source = ChunkSource::File(a.source("f", b"content"));
             let receipt = a.transfer.send(b.addr(), &source, plan_for("file")).await.unwrap();
             assert_eq!(receipt.sent_bytes > 0, content == "new file");
         }
-        assert!(synced.0.lock().unwrap().iter().any(|dir| dir == b.dir.path()), "{content}");
+        let is_above_inbox = |dir: &PathBuf| dir.file_name() == b.dir.path().file_name();
+        assert!(vfs.synced.lock().unwrap().iter().any(is_above_inbox), "{content}");
     }
 }
 

@@ -34,6 +34,7 @@ mod source;
 mod space;
 mod staging;
 mod time_limits;
+mod together;
 mod unpacking;
 
 use std::collections::BTreeMap;

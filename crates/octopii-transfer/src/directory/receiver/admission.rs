@@ -29,6 +29,7 @@ use crate::directory::protocol::chunk::PACKS_AT_ONCE;
 use crate::directory::protocol::{self, OpenMessage};
 use crate::protocol::blocks::compression::Decompressor;
 use crate::receiver::openings::OpeningPermit;
+use crate::receiver::partial::shared_syncs::{SyncMember, SyncStage};
 use crate::receiver::policy::{notify, panicked};
 use crate::receiver::state::{ReceiverState, incoming_class};
 use crate::tracker::count_refusal;
@@ -117,6 +118,10 @@ async fn admit(
     let explain = |refusal| receiver.early_acks.explain(peer.node_id, refusal);
     let slot = receiver.take_own_slot().map_err(explain)?;
     let shared = receiver.holding(&slot);
+    let mut sync_member = None;
+    if !dry_run {
+        sync_member = shared.announce_syncs(offer.remote_addr, SyncStage::OpeningTree);
+    }
 
     let (mut grant, is_fresh) = ask_policy(&shared, &policy, &offer, connection).await?;
     open.max_delete = open.max_delete.into_iter().chain(grant.terms.max_delete).min();
@@ -158,6 +163,8 @@ async fn admit(
     let patience = if is_restarted { ENDING } else { LOCKED };
     let mut turn = None;
     if grant.terms.root.is_shared() {
+        // Only one such transfer runs at a time.
+        sync_member = None;
         let busy = |_| {
             Refusal::new(FailureCode::Busy, "an earlier attempt is still running; try again later")
         };
@@ -166,12 +173,16 @@ async fn admit(
             .map_err(busy)?
             .ok();
     }
-    let mut root = open_root(&shared, &grant.to, claim, grant.terms.root.clone(), patience)
-        .await
-        .map_err(|e| {
+    let kind = grant.terms.root.clone();
+    let opening = open_root(&shared, &grant.to, claim, kind, sync_member.as_ref(), patience);
+    let mut root = opening.await.map_err(|e| {
         tracing::debug!(%id, "cannot receive a directory: {e}");
         e.to_peer()
     })?;
+
+    if let Some(member) = &sync_member {
+        member.advance(SyncStage::FillingTree);
+    }
 
     let policy = (!dry_run || grant.terms.reports_dry_run).then_some(policy);
     let service = Arc::clone(&shared);
@@ -292,7 +303,8 @@ async fn admit_link_dest(
     }
 
     let claim = WriteRequest { dry_run: true, delete: false, ..claim };
-    let older = match open_root(shared, &to, claim, RootKind::Recorded, Duration::ZERO).await {
+    let older = match open_root(shared, &to, claim, RootKind::Recorded, None, Duration::ZERO).await
+    {
         // The copy of another sender would make the receiver choose a numbered name.
         Ok(older) if older.path == to.name => older,
         _ => {
@@ -313,6 +325,7 @@ async fn open_root(
     to: &TreeDestination,
     claim: WriteRequest,
     kind: RootKind,
+    sync_member: Option<&Arc<SyncMember>>,
     patience: Duration,
 ) -> Result<TargetDir, TransferError> {
     let until = shared.executor.deadline(patience);
@@ -320,8 +333,9 @@ async fn open_root(
         let service = Arc::clone(shared);
         let to = to.clone();
         let kind = kind.clone();
+        let member = sync_member.cloned();
         let opening =
-            shared.executor.blocking(move || TargetDir::open(&service, &to, &claim, kind));
+            shared.executor.blocking(move || TargetDir::open(&service, &to, &claim, kind, member));
         match opening.await {
             Err(TransferError::Unacceptable(refusal))
                 if refusal.code == FailureCode::Busy && Instant::now() < until =>

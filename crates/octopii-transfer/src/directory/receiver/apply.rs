@@ -138,6 +138,10 @@ impl DecisionApplier {
         if is_new_entry && !place.is_new {
             place.root.predict_creation(&place.listed.path).map_err(failed("creating it"))?;
         }
+        let is_correction = matches!(action, Action::Keep { correction: Some(_) });
+        if is_new_entry || is_correction || matches!(action, Action::LinkUnchanged { .. }) {
+            place.root.prepare_change().map_err(failed("storing the owner of its directory"))?;
+        }
         let verdict = match action {
             Action::Skip => EntryVerdict::Noted,
             Action::Look => {

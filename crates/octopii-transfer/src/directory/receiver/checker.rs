@@ -450,6 +450,8 @@ impl PolicyGrant {
             &service.vfs,
             service.options.state_dir.as_deref(),
             &root.staging.absolute(&root.path),
+            &*root.base,
+            &root.path,
             root.fresh || is_empty(&root.base, &root.path),
             &snapshots.dirs,
         );

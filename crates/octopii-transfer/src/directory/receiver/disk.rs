@@ -31,6 +31,7 @@ use crate::directory::receiver::unlisted::UnlistedPaths;
 use crate::directory::report::OutcomeLog;
 use crate::protocol::blocks::compression::Decompressor;
 use crate::protocol::framing::{HEADER_LEN, Malformed};
+use crate::receiver::partial::shared_syncs;
 use crate::receiver::policy::notify;
 use crate::{Digest, EntryOutcome, FailureCode, FailureReason, TransferError};
 
@@ -167,6 +168,10 @@ impl ReceiverDisk {
         entries: Vec<ManifestEntry>,
     ) -> Result<(PageResult, Vec<SettledEntry>), TransferError> {
         let mut checked = self.checker.page(&self.root, entries)?;
+        let requested = self.awaited_files().missing_bytes();
+        if self.listed_entries() > shared_syncs::MAX_ENTRIES || requested > shared_syncs::MAX_SIZE {
+            self.root.stop_sharing_syncs();
+        }
         if let Some(search) = &mut self.search {
             search.suggest(&self.root, &self.checker, &mut checked);
             self.clones.suggest(&self.root, &self.checker, &mut checked);

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_vfs::{Attributes, DirHandle, LockGuard};
+use parking_lot::Mutex;
 
 pub(super) use self::earlier_copy::confirm_earlier_copy;
 use super::hidden_files::history::CopyHistory;
@@ -27,6 +28,7 @@ use super::publisher::Publisher;
 use super::read_only_dir::ReadOnlyDir;
 use crate::TransferError;
 use crate::plan::precedence::Precedence;
+use crate::receiver::partial::shared_syncs::SyncMember;
 use crate::warnings::{Warnings, is_refusal};
 
 /// An open root. Its lock excludes other transfers to the same directory, also those of other
@@ -50,7 +52,11 @@ pub(crate) struct TargetDir {
     pub(super) history: Option<CopyHistory>,
     /// Shared with the policy for large files.
     pub(crate) syncs_each: Arc<AtomicBool>,
-    record: OwnerRecordStore,
+    sync_member: Option<Arc<SyncMember>>,
+    record: Mutex<OwnerRecordStore>,
+    /// Whether the stored record is still that of the last transfer, which was complete. It stays
+    /// if no file changes.
+    is_record_kept: AtomicBool,
     /// Whether the policy gives the next transfer a new directory.
     is_never_updated: bool,
     /// `None` if another program has created the root, and in a dry run.
@@ -101,6 +107,25 @@ impl TargetDir {
         Ok(())
     }
 
+    /// Records that the directory is unfinished, unless that is recorded. Call it before a file
+    /// changes. Blocks.
+    pub(crate) fn prepare_change(&self) -> io::Result<()> {
+        if let Some(owner) = &self.owner
+            && self.is_record_kept.load(Ordering::Relaxed)
+        {
+            self.record.lock().write(owner)?;
+            self.is_record_kept.store(false, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Keeps other transfers from waiting for this one at their syncs.
+    pub(crate) fn stop_sharing_syncs(&self) {
+        if let Some(member) = &self.sync_member {
+            member.leave();
+        }
+    }
+
     /// Returns a handle to the lock, for work that can continue after the transfer has ended.
     pub(crate) fn lock(&self) -> impl Send + use<> {
         self.lock.clone()
@@ -140,14 +165,16 @@ impl TargetDir {
         if let Some(owner) = &mut self.owner {
             owner.complete = !has_gaps || self.is_never_updated;
         }
-        Arc::clone(&self.staging).finish(|| self.write_owner(true))?;
+        Arc::clone(&self.staging).finish(|| self.write_last_owner())?;
         self.remove_beside();
+        self.stop_sharing_syncs();
         Ok(())
     }
 
     /// Removes the hidden files of a failed transfer, except partial files. If all entries are
     /// settled, nothing is left to resume, and the files of earlier transfers go too. Blocks.
     pub(crate) fn abandon(&self, is_settled: bool) -> io::Result<()> {
+        self.stop_sharing_syncs();
         if is_settled && !self.needs_staging_dir() {
             return self.staging.finish(|| Ok(()));
         }
@@ -161,17 +188,27 @@ impl TargetDir {
     }
 
     fn remove_beside(&self) {
-        if let Err(e) = self.record.remove_beside() {
+        if let Err(e) = self.record.lock().remove_beside() {
             tracing::warn!(dir = %self.base_path.display(), "cannot remove hidden files: {e}");
         }
     }
 
-    fn write_owner(&mut self, has_ended: bool) -> io::Result<()> {
+    fn write_first_owner(&mut self) -> io::Result<()> {
         let Some(owner) = &mut self.owner else { return Ok(()) };
-        owner.observe(&*self.base, &self.path)?;
-        if has_ended {
-            owner.take_samples(&*self.base, &self.path);
+        if *self.is_record_kept.get_mut() {
+            return Ok(());
         }
-        self.record.write(owner)
+        owner.observe(&*self.base, &self.path)?;
+        self.record.get_mut().write(owner)
+    }
+
+    fn write_last_owner(&mut self) -> io::Result<()> {
+        let Some(owner) = &mut self.owner else { return Ok(()) };
+        if *self.is_record_kept.get_mut() && owner.complete {
+            return Ok(());
+        }
+        owner.observe(&*self.base, &self.path)?;
+        owner.take_samples(&*self.base, &self.path);
+        self.record.get_mut().write(owner)
     }
 }

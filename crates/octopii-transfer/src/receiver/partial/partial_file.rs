@@ -21,7 +21,7 @@ use crate::protocol::name::check_file_name;
 use crate::receiver::partial::identity::{PartialIdentity, PartialNaming};
 use crate::receiver::partial::journal::{Journal, ResumedContent};
 use crate::receiver::partial::name::PartialName;
-use crate::receiver::partial::shared_syncs::SyncGroup;
+use crate::receiver::partial::shared_syncs::{SharedSync, sync_with};
 use crate::receiver::policy::file_name::{LatestNumbers, numbered, unsupported_name};
 use crate::{Existing, FailureCode, TransferError};
 
@@ -44,7 +44,7 @@ pub(crate) struct PartialFile {
     fate: PartialRetention,
     lock: Arc<dyn LockGuard>,
     /// The files with which it can share its syncs.
-    pub(crate) group: Option<Arc<SyncGroup>>,
+    pub(crate) group: Option<SharedSync>,
     /// Once this is set, the file no longer gets its final name.
     pub(crate) abort: AbortFlag,
     /// Whether the journal stays after the rename. A directory removes it when the file is at its
@@ -365,7 +365,7 @@ impl PartialFile {
     }
 
     fn sync(&self, own: impl Fn() -> io::Result<()>) -> io::Result<()> {
-        self.group.as_ref().map_or_else(&own, |group| group.sync(&own))
+        sync_with(self.group.as_ref(), own)
     }
 
     fn remove_journal(&self) {

@@ -63,13 +63,13 @@ impl PartialFileSweeper {
         })
     }
 
-    /// Returns the lock for the received directories in `base`, which is a path without links. Hold
-    /// it to open one of them, or to lock it for a sweep. Without it, a new transfer could fail
+    /// Returns the lock for the received directory at `root`, which is a path without links. Hold it
+    /// to open the directory, or to lock it for a sweep. Without it, a new transfer could fail
     /// because of the sweep's lock.
-    pub(crate) fn opening_lock(&self, base: &Path) -> Arc<Mutex<()>> {
+    pub(crate) fn opening_lock(&self, root: &Path) -> Arc<Mutex<()>> {
         let mut locks = self.opening.lock();
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
-        Arc::clone(locks.entry(base.to_owned()).or_default())
+        Arc::clone(locks.entry(root.to_owned()).or_default())
     }
 
     /// Makes all later sweeps wait for [`sweep_scheduled`](Self::sweep_scheduled).

@@ -95,9 +95,8 @@ impl OpenDestination {
                 }
                 let is_small = size.is_some_and(|size| size <= shared_syncs::MAX_SIZE);
                 let can_share_sync = is_small && have.bytes == 0 && level == AckLevel::Durable;
-                let sender = if can_share_sync { with.sender.as_deref().copied() } else { None };
-                temporary.group =
-                    sender.and_then(|sender| with.sync_groups.join(&*with.vfs, sender, dir));
+                let member = with.sync_member.as_ref().filter(|_| can_share_sync);
+                temporary.group = member.and_then(|member| member.join(&*with.vfs, dir));
                 let is_sparse = announced.stored.is_some()
                     && !matches!(with.layout, StagedFileLayout::Behind(_));
                 let sparse_len = is_sparse.then_some(have.bytes);

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -21,7 +20,7 @@ use crate::receiver::partial::identity::{ANY_SENDER, PartialIdentity};
 use crate::receiver::partial::journal::JournalHeader;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::partial_file::PartialFile;
-use crate::receiver::partial::shared_syncs::SyncGroups;
+use crate::receiver::partial::shared_syncs::SyncMember;
 use crate::receiver::pipe::OpenPipe;
 use crate::receiver::policy::file_name::LatestNumbers;
 use crate::receiver::write::layout::StagedFileLayout;
@@ -93,9 +92,8 @@ pub(crate) struct StorageResources {
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) latest_numbers: Arc<LatestNumbers>,
-    pub(crate) sync_groups: Arc<SyncGroups>,
-    /// Sender of the offer, from [`SyncGroups::announce`].
-    pub(crate) sender: Option<Arc<SocketAddr>>,
+    /// Makes the other small files of the sender expect this chunk at their syncs.
+    pub(crate) sync_member: Option<Arc<SyncMember>>,
     /// Minimum free space on the disk, in bytes.
     pub(crate) min_free_space: u64,
     /// Bytes that other running chunks can still take. Not every file system reserves them.

@@ -10,8 +10,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::internal::{create_dir_all_durable, read_file, write_file_durable};
-use octopii_vfs::{OpenMode, Timestamp, Vfs};
+use octopii_vfs::internal::{read_file, write_file_durable};
+use octopii_vfs::{OpenMode, Timestamp, Vfs, VfsDir};
 
 use super::owner_store::hashed;
 use crate::clock;
@@ -84,9 +84,8 @@ impl CopyRecord {
         })
     }
 
-    /// Returns the record of the directory with the real path `dir`, or else one without a past.
-    fn find(vfs: &dyn Vfs, state_dir: Option<&Path>, dir: &Path) -> Self {
-        let mark = vfs.open_dir(dir).ok().and_then(|dir| directory_mark(&*dir, Path::new("")));
+    /// Returns the record of the directory with the real path `dir` and this `mark`, or else one without a past.
+    fn find(vfs: &dyn Vfs, state_dir: Option<&Path>, dir: &Path, mark: Option<OriginHash>) -> Self {
         let directory = mark.unwrap_or_default();
         let read = |state| read_file(vfs, &file_for(state, dir), MAX_RECORD).ok();
         let bytes = state_dir.and_then(read);
@@ -98,19 +97,25 @@ impl CopyRecord {
 }
 
 impl CopyHistory {
-    /// Reads the records of `dir` and of its older `snapshots`. All paths are real.
+    /// Reads the records of `dir`, which is `name` in `base`, and of its older `snapshots`. All
+    /// paths are real.
     pub(crate) fn open(
         vfs: &Arc<dyn Vfs>,
         state_dir: Option<&Path>,
         dir: &Path,
+        base: &dyn VfsDir,
+        name: &Path,
         is_empty: bool,
         snapshots: &[PathBuf],
     ) -> Self {
-        let find = |dir: &Path| CopyRecord::find(&**vfs, state_dir, dir);
+        let find = |dir: &Path| {
+            let mark = vfs.open_dir(dir).ok().and_then(|dir| directory_mark(&*dir, Path::new("")));
+            CopyRecord::find(&**vfs, state_dir, dir, mark)
+        };
         Self {
             vfs: Arc::clone(vfs),
             file: state_dir.map(|state| file_for(state, dir)),
-            record: find(dir),
+            record: CopyRecord::find(&**vfs, state_dir, dir, directory_mark(base, name)),
             is_empty,
             of_snapshots: snapshots.iter().map(|dir| find(dir).copied).reduce(common_past),
             source: None,
@@ -208,9 +213,10 @@ impl CopyHistory {
     }
 
     fn overwrite(&self, file: &Path, bytes: &[u8]) -> io::Result<()> {
-        let opened = self.vfs.open(file, OpenMode::ReadWrite).or_else(|_| {
-            create_dir_all_durable(&*self.vfs, &file.with_file_name(""))?;
-            self.vfs.open(file, OpenMode::CreateNew)
+        let create = || self.vfs.open(file, OpenMode::CreateNew);
+        let opened = self.vfs.open(file, OpenMode::ReadWrite).or_else(|_| create()).or_else(|_| {
+            self.vfs.create_dir_all(&file.with_file_name(""))?;
+            create()
         });
         let file = opened?;
         file.write_all_at(bytes, 0)?;

@@ -65,7 +65,7 @@ impl PartialFileSweeper {
         root: &Path,
         own: &str,
     ) -> io::Result<()> {
-        let opening_lock = self.opening_lock(base_path);
+        let opening_lock = self.opening_lock(&base_path.join(root));
         search(base, root, |parent, found| {
             let _held = opening_lock.lock();
             let _lock = base.lock_dir(root)?;

@@ -92,6 +92,11 @@ impl OwnerRecord {
         self.created != Timestamp::default()
     }
 
+    /// Returns whether the records differ at most in the latest transfer and its completeness.
+    pub(crate) fn differs_only_in_progress(&self, other: &Self) -> bool {
+        Self { complete: other.complete, transfer: other.transfer, ..*self } == *other
+    }
+
     /// Notes how to recognize the directory at `path` later. Blocks.
     pub(crate) fn observe(&mut self, base: &dyn VfsDir, path: &Path) -> io::Result<()> {
         self.inode = base.attributes(path)?.id.1;

@@ -25,7 +25,7 @@ pub(crate) fn confirm_earlier_copy(
     };
 
     let state_dir = shared.options.state_dir.as_deref();
-    let mut record = OwnerRecordStore::new(vfs, state_dir, &base, &real_path, &to.name);
+    let mut record = OwnerRecordStore::new(vfs, state_dir, &base, &real_path, &to.name, None);
     let Some(owner) = record.find().map_err(failed)? else {
         // A transfer can have crashed directly after it had created the directory.
         let is_begun = record.is_announced()

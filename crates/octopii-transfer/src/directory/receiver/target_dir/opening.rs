@@ -4,10 +4,11 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_vfs::internal::create_dir_all_durable;
 use octopii_vfs::{DirHandle, EntryKind, LockGuard};
+use parking_lot::Mutex;
 
 use super::TargetDir;
 use crate::directory::path::check_entry_name;
@@ -20,9 +21,9 @@ use crate::directory::receiver::hidden_files::probe::FileSystemProbe;
 use crate::directory::receiver::hidden_files::staging::StagingArea;
 use crate::directory::receiver::publisher::Publisher;
 use crate::directory::receiver::read_only_dir::ReadOnlyDir;
+use crate::receiver::partial::shared_syncs::{SharedSyncDir, SyncMember};
 use crate::receiver::policy::file_name::number_at;
 use crate::receiver::state::ReceiverState;
-use crate::shared::SharedServiceState;
 use crate::{Existing, FailureCode, TransferError, display_path};
 
 impl TargetDir {
@@ -34,6 +35,7 @@ impl TargetDir {
         to: &TreeDestination,
         claim: &WriteRequest,
         kind: RootKind,
+        sync_member: Option<Arc<SyncMember>>,
     ) -> Result<Self, TransferError> {
         if let Err(why) = check_entry_name(to.name.as_os_str().as_bytes()) {
             let message =
@@ -43,10 +45,13 @@ impl TargetDir {
 
         let vfs = &*shared.vfs;
         let store = |doing, e| TransferError::store(doing, &to.dir, e);
-        if !claim.dry_run {
+        let open = || vfs.canonicalize(&to.dir).and_then(|path| Ok((vfs.open_dir(&path)?, path)));
+        let mut opened = open();
+        // For any other root, `begin` makes the name of an existing base durable.
+        if !claim.dry_run && (opened.is_err() || kind.is_shared()) {
             create_dir_all_durable(vfs, &to.dir).map_err(|e| store("creating directory", e))?;
+            opened = opened.or_else(|_| open());
         }
-        let opened = vfs.canonicalize(&to.dir).and_then(|path| Ok((vfs.open_dir(&path)?, path)));
         let (base, real_path) = opened.map_err(|e| match e.kind() {
             io::ErrorKind::NotFound => {
                 let message =
@@ -57,18 +62,22 @@ impl TargetDir {
             _ => store("opening directory", e),
         })?;
 
-        let opening_lock = shared.sweeper.opening_lock(&real_path);
-        let _held = opening_lock.lock();
         let base = match &kind {
             RootKind::Shared(root) => {
                 root.open(base, &real_path).map_err(|e| store("opening directory", e))?
             }
-            RootKind::Recorded | RootKind::Unrecorded => base,
+            RootKind::Recorded | RootKind::Unrecorded => {
+                let reopen = || vfs.open_dir(&real_path);
+                match sync_member.as_ref().and_then(|member| member.join_open(&*base, reopen)) {
+                    Some(shared) => Arc::new(SharedSyncDir { dir: base, shared }),
+                    None => base,
+                }
+            }
         };
         let read_only = claim.dry_run.then(|| Arc::new(ReadOnlyDir::new(Arc::clone(&base))));
         let base = read_only.clone().map_or(base, |dir| dir as DirHandle);
 
-        let opening = TargetDirOpener { shared, to, claim, base, real_path, kind };
+        let opening = TargetDirOpener { shared, to, claim, base, real_path, kind, sync_member };
         let root = match &opening.kind {
             RootKind::Shared(root) => opening.share(root.is_new())?,
             RootKind::Recorded | RootKind::Unrecorded => opening.claim_name()?,
@@ -79,13 +88,14 @@ impl TargetDir {
 
 /// The search for a name that the sender may write to.
 struct TargetDirOpener<'a> {
-    shared: &'a SharedServiceState,
+    shared: &'a ReceiverState,
     to: &'a TreeDestination,
     claim: &'a WriteRequest,
     base: DirHandle,
     /// Path of `base`, without symbolic links.
     real_path: PathBuf,
     kind: RootKind,
+    sync_member: Option<Arc<SyncMember>>,
 }
 
 /// Whether the sender may write to a name.
@@ -108,7 +118,7 @@ impl TargetDirOpener<'_> {
     fn share(&self, is_new: bool) -> Result<TargetDir, TransferError> {
         let path = Path::new("");
         let record =
-            OwnerRecordStore::new(&self.shared.vfs, None, &self.base, &self.real_path, path);
+            OwnerRecordStore::new(&self.shared.vfs, None, &self.base, &self.real_path, path, None);
         let root = self.root(path, is_new, record, None, None);
         let is_entered = match root.staging.enter(path) {
             Ok(_) => true,
@@ -163,14 +173,20 @@ impl TargetDirOpener<'_> {
         refusal: Option<&'static str>,
     ) -> Result<WriteAccess<TargetDir>, TransferError> {
         let Self { shared, claim, base, real_path, .. } = self;
+        let opening_lock = shared.sweeper.opening_lock(&real_path.join(path));
+        let _held = opening_lock.lock();
+
         let state_dir = shared.options.state_dir.as_deref();
-        let mut record = OwnerRecordStore::new(&shared.vfs, state_dir, base, real_path, path);
+        let member = self.sync_member.as_ref();
+        let mut record =
+            OwnerRecordStore::new(&shared.vfs, state_dir, base, real_path, path, member);
         let needs_record = self.to.existing != Existing::Replace || claim.needs_exact_name;
         record.notes_unfinished = claim.is_own_user && needs_record;
 
         let found = self.inspect(path)?;
         match found {
             ExistingTarget::Other => return Ok(WriteAccess::Denied("it is not a directory")),
+            ExistingTarget::Directory if self.to.existing == Existing::Replace => {}
             ExistingTarget::Directory => {
                 // The directory of another sender is not even locked.
                 if let WriteAccess::Denied(why) = self.check_owner(path, &mut record)? {
@@ -240,7 +256,7 @@ impl TargetDirOpener<'_> {
         }
     }
 
-    /// Prepares a locked root for its entries, and makes its name and its owner durable.
+    /// Prepares a locked root for its entries, and makes its owner durable.
     fn begin(&self, root: &mut TargetDir, path: &Path) -> Result<(), TransferError> {
         let base = &self.base;
         let is_mount = root.staging.enter(path).map_err(|e| self.failure("opening", path, e))?;
@@ -251,16 +267,21 @@ impl TargetDirOpener<'_> {
             return Ok(());
         }
 
-        root.write_owner(false).map_err(|e| self.failure("storing the owner of", path, e))?;
+        root.write_first_owner().map_err(|e| self.failure("storing the owner of", path, e))?;
         root.remove_beside();
 
-        // The parent has no news for a mount point. Without the right to read it, it cannot be
-        // synced.
-        if let Err(e) = base.sync_dir(Path::new(""))
-            && !is_mount
-            && e.kind() != io::ErrorKind::PermissionDenied
-        {
-            return Err(self.failure("syncing the directory of", path, e));
+        // Otherwise, the first commit makes both names durable.
+        if is_mount || root.syncs_each() {
+            create_dir_all_durable(&*self.shared.vfs, &self.to.dir)
+                .map_err(|e| TransferError::store("creating directory", &self.to.dir, e))?;
+            // The parent has no news for a mount point. Without the right to read it, it cannot be
+            // synced.
+            if let Err(e) = base.sync_dir(Path::new(""))
+                && !is_mount
+                && e.kind() != io::ErrorKind::PermissionDenied
+            {
+                return Err(self.failure("syncing the directory of", path, e));
+            }
         }
 
         if root.needs_staging_dir() {
@@ -278,7 +299,10 @@ impl TargetDirOpener<'_> {
         lock: Option<Box<dyn LockGuard>>,
     ) -> TargetDir {
         let Self { shared, base, claim, .. } = self;
-        let is_incomplete = owner.map(|owner| !fresh && !owner.complete);
+        let is_record_kept = owner.is_some_and(|owner| self.can_keep(path, &record, &owner));
+        // A kept record shows no interruption, so the staging directory must.
+        let is_incomplete =
+            owner.filter(|_| !is_record_kept).map(|owner| !fresh && !owner.complete);
         let kind = self.kind.clone();
         let staging = StagingArea::new(
             shared,
@@ -305,12 +329,25 @@ impl TargetDirOpener<'_> {
             precedence: None,
             history: None,
             syncs_each: Arc::default(),
-            record,
+            sync_member: self.sync_member.clone(),
+            record: Mutex::new(record),
+            is_record_kept: AtomicBool::new(is_record_kept),
             is_never_updated: claim.is_fresh,
             owner: if claim.dry_run { None } else { owner.map(started) },
             lock: lock.map(Arc::from),
             read_only: None,
         }
+    }
+
+    /// Returns whether a transfer that changes no file would leave the record as it is, except for
+    /// its own id.
+    fn can_keep(&self, path: &Path, record: &OwnerRecordStore, owner: &OwnerRecord) -> bool {
+        // Without a creation time, each transfer takes new samples.
+        if !owner.complete || !owner.has_creation_time() || record.stored() != Some(*owner) {
+            return false;
+        }
+        let mut observed = *owner;
+        observed.observe(&*self.base, path).is_ok() && observed == *owner
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn LockGuard>>> {
