@@ -1,5 +1,10 @@
 //! Converts what earlier releases have stored to today's formats.
 
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use crate::Digest;
+
 /// Lengths of the fields that versions 2 and 3 have appended to the record of an owner, in bytes:
 /// the id of the latest transfer, and then the origin and the samples.
 const ADDED_IN_VERSION_2: usize = 16;
@@ -14,6 +19,12 @@ pub(crate) fn upgrade_owner_record(record: &[u8]) -> Vec<u8> {
         _ => return record.to_vec(),
     };
     [&[3], &record[1..], &vec![0; missing]].concat()
+}
+
+/// Returns the digest from which releases up to 0.1.6 have named the partial file of `file` in a
+/// staging directory.
+pub(crate) fn old_partial_digest(file: &Path) -> Digest {
+    Digest::of(&[b"octopii destination", file.as_os_str().as_bytes()].concat())
 }
 
 #[cfg(test)]

@@ -158,7 +158,7 @@ async fn sweep_for_space(shared: &Arc<ReceiverState>, offer: &Arc<Offer>, body: 
     let mut spared = Vec::from_iter(body.resume.map(PartialName::of_key));
     let sweeping = move || {
         if let Some(parents) = service.parents(&offer) {
-            spared.extend(parents.schedule_sweep(&offer, &service.sweeper));
+            spared.extend(parents.schedule_sweep(&offer, &service));
         }
         service.sweeper.sweep_scheduled(&spared);
     };

@@ -16,7 +16,7 @@ use crate::receiver::delivery::{deliver, pass_to_policy};
 use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
 use crate::receiver::policy::notify;
 use crate::receiver::state::{InstalledPolicy, ReceiverState};
-use crate::receiver::write::destination::{OpenDestination, OpenOutcome};
+use crate::receiver::write::destination::OpenDestination;
 use crate::receiver::write::existing_file::{ExistingFile, OfferedFile};
 use crate::receiver::write::finished_chunk::FinishedChunk;
 use crate::receiver::write::storage::{AnnouncedContent, StorageResources};
@@ -148,13 +148,11 @@ fn open(
             block_size: BLOCK as u32,
             attributes: None,
         };
-        match OpenDestination::open(&resources, &destination, announced, None, AckLevel::Durable)? {
-            OpenOutcome::Sink(sink) => Ok(sink),
-            OpenOutcome::InUse => Err(TransferError::unacceptable(
-                FailureCode::Busy,
-                "the file is in use; try again later",
-            )),
-        }
+        let level = AckLevel::Durable;
+        let sink = OpenDestination::open(&resources, &destination, announced, None, level)?;
+        sink.ok_or_else(|| {
+            TransferError::unacceptable(FailureCode::Busy, "the file is in use; try again later")
+        })
     };
     let sink = opening().inspect_err(|error| notify(|| policy.failed(offer, error)));
     Ok((sink.map_err(|error| error.to_peer())?, destination))

@@ -8,4 +8,5 @@ pub(crate) mod resume_claims;
 pub(crate) mod retention;
 pub(crate) mod shared_syncs;
 pub(crate) mod sweep;
+pub(crate) mod takeover;
 pub(crate) mod unused_dir;

@@ -12,7 +12,7 @@ use octopii_vfs::{FileKind, OpenMode, Vfs};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use crate::protocol::{Acceptance, AckLevel, OfferBody, ResumePoint};
+use crate::protocol::{Acceptance, AckLevel, CHECKPOINT, OfferBody, ResumePoint};
 use crate::receiver::partial::journal::JournalHeader;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
@@ -20,7 +20,7 @@ use crate::receiver::partial::unused_dir::remove_if_abandoned;
 use crate::receiver::relay::store::RelayedChunkGuard;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::archived::{ArchiveRules, ArchivedMetadata};
-use crate::receiver::write::destination::{OpenDestination, OpenOutcome};
+use crate::receiver::write::destination::OpenDestination;
 use crate::receiver::write::existing_file::{ExistingFile, OfferedFile, SimilarFile};
 use crate::receiver::write::layout::StagedFileLayout;
 use crate::receiver::write::metadata::FileMetadata;
@@ -201,21 +201,35 @@ impl AdmittedOffer {
     }
 
     /// Keeps the partial file that this transfer can continue from the sweeps. A file of a
-    /// directory gets its layout and the name of its partial file from that directory.
+    /// directory gets its layout and its destination from that directory.
     fn choose_partial_file(&mut self, name: &str) {
-        let sweeper = &self.shared.sweeper;
-        if let Some(JournalHeader { key, .. }) = self.resume {
-            sweeper.note_wanted(PartialName::of_key(key));
-            sweeper.note_wanted(PartialName::of_single_file(name));
+        if let Some(parents) = self.shared.parents(&self.offer) {
+            self.resources.layout = parents.layout(&self.offer, name);
+            if self.resume.is_some() {
+                self.resources.staged_file = parents.begin_partial(&self.offer);
+            }
+        }
+        if let Some(offered) = self.resume {
+            let identity = self.resources.partial_identity(offered, decode_name(name).as_ref());
+            self.shared.sweeper.note_wanted(identity.name);
+        }
+    }
+
+    /// Moves the partial file that another kind of transfer has left for this destination to `dir`.
+    fn gather_partial_file(&self, dir: &Path, name: &Path) {
+        if self.resume.is_none() {
+            return;
+        }
+        let StorageResources { vfs, staged_file, has_one_user, .. } = &self.resources;
+        let finder = &self.shared.finder;
+        if let Some(file) = staged_file {
+            return finder.gather(dir.parent().unwrap_or(dir), file, dir, *has_one_user);
         }
 
-        let Some(parents) = self.shared.parents(&self.offer) else { return };
-        self.resources.layout = parents.layout(&self.offer, name);
-        if self.resume.is_some() {
-            self.resources.partial_name = parents.begin_partial(&self.offer);
-        }
-        if let Some(name) = self.resources.partial_name.clone() {
-            sweeper.note_wanted(name);
+        // A small single file has nothing to resume, and must not cost a search.
+        let needs_search = *has_one_user && self.body.size >= Some(CHECKPOINT);
+        if needs_search && let Ok(dir) = vfs.canonicalize(dir) {
+            finder.gather(&dir, name, &dir, true);
         }
     }
 
@@ -256,11 +270,12 @@ impl AdmittedOffer {
         if let Destination::File { dir, name, existing } = &decision.destination {
             let name = PathBuf::from(decode_name(name));
             self.claim_name(dir, &name, *existing)?;
-            older = self.older_version(&dir.join(name), *existing);
+            older = self.older_version(&dir.join(&name), *existing);
+            self.gather_partial_file(dir, &name);
         }
 
         caller.check_waits()?;
-        let OpenOutcome::Sink(mut sink) = self.open_sink(decision)? else {
+        let Some(mut sink) = self.open_sink(decision)? else {
             return Ok(DestinationState::InUse);
         };
         self.check_replacement(decision, &mut sink)?;
@@ -325,13 +340,15 @@ impl AdmittedOffer {
         if existing == Existing::Replace { found } else { None }
     }
 
-    fn open_sink(&self, decision: &PolicyDecision) -> Result<OpenOutcome, TransferError> {
+    fn open_sink(
+        &self,
+        decision: &PolicyDecision,
+    ) -> Result<Option<Box<OpenDestination>>, TransferError> {
         let OfferBody { size, block_size, stored, extension, .. } = self.body;
         if let Destination::Memory { limit } = decision.destination
             && let Some(pipe) = self.policy.pipe(&self.offer)
         {
-            return OpenDestination::of_pipe(pipe, limit, size, block_size, self.resume)
-                .map(OpenOutcome::Sink);
+            return OpenDestination::of_pipe(pipe, limit, size, block_size, self.resume).map(Some);
         }
 
         let announced = AnnouncedContent {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -19,6 +20,7 @@ use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::resume_claims::ResumeClaims;
 use crate::receiver::partial::shared_syncs::{SyncGroups, SyncMember, SyncStage};
 use crate::receiver::partial::sweep::PartialFileSweeper;
+use crate::receiver::partial::takeover::PartialFileFinder;
 use crate::receiver::relay::store::RelayStore;
 use crate::receiver::status::finished::FinishedFile;
 use crate::receiver::status::status_registry::StatusRegistry;
@@ -62,6 +64,7 @@ pub(crate) struct ReceiverState {
     pub(crate) relay_store: Arc<RelayStore>,
     policies: Arc<RwLock<BTreeMap<String, InstalledPolicy>>>,
     pub(crate) sweeper: Arc<PartialFileSweeper>,
+    pub(crate) finder: Arc<PartialFileFinder>,
     /// See [`StorageResources::has_one_user`].
     pub(crate) has_one_user: Arc<AtomicBool>,
 }
@@ -85,13 +88,13 @@ pub(crate) trait ParentTransfers: Send + Sync {
     /// Returns the cache of the sender, if that runs in this process.
     fn hash_cache(&self, offer: &Offer) -> HashCache;
 
-    /// Returns the name for the partial file of a resumable chunk, and moves an earlier one there.
-    /// Blocks.
-    fn begin_partial(&self, offer: &Offer) -> Option<PartialName>;
+    /// Notes that a resumable chunk gets a partial file. Returns the path of its destination from
+    /// the parent of its staging directory. Blocks.
+    fn begin_partial(&self, offer: &Offer) -> Option<PathBuf>;
 
     /// Lets the next sweep find the partial files beside the chunk, and returns those that its
     /// transfer can still continue. Blocks.
-    fn schedule_sweep(&self, offer: &Offer, sweeper: &PartialFileSweeper) -> Vec<PartialName>;
+    fn schedule_sweep(&self, offer: &Offer, shared: &ReceiverState) -> Vec<PartialName>;
 
     /// Returns whether other files of the same transfer take disk space that can become free soon.
     fn may_free_space(&self, offer: &Offer) -> bool;
@@ -201,7 +204,7 @@ impl ReceiverState {
                 promised_space: 0,
                 max_sparse_size: options.max_sparse_size,
                 layout: StagedFileLayout::OfSource,
-                partial_name: None,
+                staged_file: None,
                 has_one_user: false,
                 abort: service.abort.clone(),
             },
@@ -215,6 +218,7 @@ impl ReceiverState {
             relay_store: RelayStore::new(options.max_incoming.saturating_mul(LENT_PER_SLOT)),
             policies: Arc::default(),
             sweeper: PartialFileSweeper::new(service),
+            finder: PartialFileFinder::new(vfs),
             has_one_user: Arc::default(),
         }
     }

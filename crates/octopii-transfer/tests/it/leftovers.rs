@@ -124,7 +124,7 @@ impl Scene {
 }
 
 /// Returns the files below `dir` with this extension.
-fn find(dir: &Path, extension: &str) -> Vec<PathBuf> {
+pub(crate) fn find(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in RealVfs.read_dir(dir).unwrap_or_default() {
         let path = dir.join(entry.name);

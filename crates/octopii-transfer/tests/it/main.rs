@@ -47,5 +47,6 @@ mod slow_hosts;
 mod sources;
 mod status;
 mod stopped;
+mod takeover;
 mod tree;
 mod turns;

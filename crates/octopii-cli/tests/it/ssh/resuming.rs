@@ -166,6 +166,36 @@ fn partial_file_belongs_to_its_destination_and_not_to_the_arguments() {
     }
 }
 
+/// Commands that copy `dumps/b` to `dst/dumps/b`: by its name, and as a part of its directory.
+const FILE_AND_DIRECTORY: [(&str, &str); 3] = [
+    ("send dumps/b web1:../../dst/dumps/", "send dumps web1:../../dst/"),
+    ("get web1:../../dumps/b dst/dumps/", "get web1:../../dumps dst/"),
+    ("send dumps/b web1:../../dst/dumps/", "rsync -a dumps dst/"),
+];
+
+#[test]
+fn directory_continues_a_named_file() {
+    for (file, directory) in FILE_AND_DIRECTORY {
+        let scene = scene();
+        let partial = interrupt(&scene, file);
+        run(&scene, directory);
+        assert_continued(&scene, &partial, "dst/dumps/b", directory);
+    }
+}
+
+#[test]
+fn named_file_continues_its_directory() {
+    for (file, directory) in FILE_AND_DIRECTORY {
+        let scene = scene();
+        let partial = interrupt(&scene, directory);
+        run(&scene, file);
+        // The empty staging directory still shows that the directory is unfinished.
+        let staging = hidden(&scene.path("dst"));
+        staging.iter().for_each(|dir| fs::remove_dir(dir).unwrap());
+        assert_continued(&scene, &partial, "dst/dumps/b", directory);
+    }
+}
+
 /// Removes the state of the commands and of the hosts, as a new container does.
 fn forget_state(scene: &Scene) {
     for dir in ["state", "hosts/web1/.local"].map(|dir| scene.path(dir)) {

@@ -20,8 +20,7 @@ use crate::directory::protocol::chunk::{
     MAX_PACKS, PACKS, PACKS_AT_ONCE, is_small, parse_chunk_meta,
 };
 use crate::receiver::partial::name::PartialName;
-use crate::receiver::partial::sweep::PartialFileSweeper;
-use crate::receiver::state::ParentTransfers;
+use crate::receiver::state::{ParentTransfers, ReceiverState};
 use crate::receiver::write::layout::StagedFileLayout;
 use crate::{
     AckLevel, Destination, Digest, Existing, FailureCode, Location, Offer, ReceivePolicy,
@@ -217,19 +216,20 @@ impl ParentTransfers for TreeSessions {
         self.find(offer).map(|(session, _)| session.hash_cache.clone()).unwrap_or_default()
     }
 
-    fn begin_partial(&self, offer: &Offer) -> Option<PartialName> {
+    fn begin_partial(&self, offer: &Offer) -> Option<PathBuf> {
         let (session, wanted) = self.find_large(offer)?;
         Some(session.staging.begin_partial(&wanted))
     }
 
-    fn schedule_sweep(&self, offer: &Offer, sweeper: &PartialFileSweeper) -> Vec<PartialName> {
+    fn schedule_sweep(&self, offer: &Offer, shared: &ReceiverState) -> Vec<PartialName> {
         let Some((session, wanted)) = self.find_large(offer) else { return Vec::new() };
-        let paths = session.awaited.large_paths();
-        let spared: Vec<_> = paths.iter().map(|path| session.staging.partial_name(path)).collect();
-        for dir in session.staging.dirs_beside(&wanted) {
-            sweeper.schedule(&dir);
+        let own = session.staging.staging_dir_of(&wanted.path).absolute;
+        for place in shared.finder.places(own.parent().unwrap_or(&own), &own) {
+            shared.sweeper.schedule(&place);
         }
-        spared
+
+        let paths = session.awaited.large_paths();
+        paths.iter().map(|path| PartialName::of_destination(session.staging.staged(path))).collect()
     }
 
     fn may_free_space(&self, offer: &Offer) -> bool {

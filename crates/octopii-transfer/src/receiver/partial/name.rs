@@ -29,22 +29,20 @@ impl PartialName {
     /// Returns the name for a single file of a peer. Several senders can have partial files for one
     /// name in an inbox.
     pub(crate) fn of_key(key: ResumeKey) -> Self {
-        Self::derive(b"octopii partial", &key.0)
+        Self::of_digest(Digest::of(&[&b"octopii partial"[..], &key.0].concat()))
     }
 
-    /// Returns the name for a single file that this user receives from itself.
-    pub(crate) fn of_single_file(name: &str) -> Self {
-        Self::of_destination(&Path::new(&staging_name()).join(name))
+    /// Returns the name for a file of a directory, or for a single file that this user receives
+    /// from itself. A new version of the file thus replaces the partial file of the old one.
+    ///
+    /// `file` is the file's name, or its path from the parent of a staging directory further up.
+    /// Each user has other names.
+    pub(crate) fn of_destination(file: &Path) -> Self {
+        let path = Path::new(&staging_name()).join(file);
+        Self::of_digest(Digest::of(&[b"octopii destination", path.as_os_str().as_bytes()].concat()))
     }
 
-    /// Returns the name for a file of a directory. A new version of the file thus replaces the
-    /// partial file of the old one.
-    pub(crate) fn of_destination(path: &Path) -> Self {
-        Self::derive(b"octopii destination", path.as_os_str().as_bytes())
-    }
-
-    fn derive(label: &[u8], identity: &[u8]) -> Self {
-        let digest = Digest::of(&[label, identity].concat());
+    pub(super) fn of_digest(digest: Digest) -> Self {
         Self(format!("{TEMPORARY_PREFIX}{}", HEXLOWER.encode(&digest.0[..16])))
     }
 
@@ -87,4 +85,9 @@ impl PartialName {
         let (_, lock) = vfs.open_locked(&path)?;
         Ok(lock)
     }
+}
+
+/// Returns whether this user gives `name` to staging directories.
+pub(super) fn is_staging_name(name: &OsStr) -> bool {
+    matches!(name.as_bytes().strip_prefix(staging_name().as_bytes()), Some([] | [b'-', ..]))
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use octopii_vfs::internal::create_dir_all_durable;
-use octopii_vfs::{FileHandle, FileKind, LockGuard, Vfs};
+use octopii_vfs::{FileHandle, FileKind, LockGuard, Status, Vfs};
 
 use crate::protocol::abort::AbortFlag;
 use crate::protocol::name::check_file_name;
@@ -47,10 +47,31 @@ pub(crate) struct PartialFile {
     pub(crate) group: Option<SharedSync>,
     /// Once this is set, the file no longer gets its final name.
     pub(crate) abort: AbortFlag,
-    /// Whether the journal stays after the rename. A directory removes it when the file is at its
-    /// destination.
-    leaves_journal: bool,
-    has_guessable_name: bool,
+    naming: PartialNaming,
+}
+
+/// The user who owns a file, and the number of its names. A planted file differs from a new one.
+#[derive(PartialEq, Eq)]
+pub(super) struct Ownership {
+    pub(super) user: Option<u32>,
+    links: u64,
+}
+
+impl Ownership {
+    pub(super) fn of(status: &Status) -> Self {
+        Self { user: status.owner.map(|(user, _)| user), links: status.links }
+    }
+
+    fn of_file(file: &FileHandle) -> io::Result<Self> {
+        Ok(Self::of(&file.inode()?.status()?))
+    }
+
+    /// Returns that of a new file in `dir`. It takes a probe, because network file systems map
+    /// users.
+    pub(super) fn of_new_file(vfs: &Arc<dyn Vfs>, dir: &Path) -> Result<Self, TransferError> {
+        let probe = PartialFile::create(vfs, dir)?;
+        Self::of_file(&probe.file).map_err(|e| TransferError::store("creating a file in", dir, e))
+    }
 }
 
 /// Whether a partial file is kept when no transfer uses it. The decision to remove it is final.
@@ -181,18 +202,16 @@ impl PartialFile {
             Err(e) if is_unavailable(&e, &path) => return Ok(None),
             other => other.map_err(failed)?,
         };
-        temporary.leaves_journal = identity.naming == PartialNaming::Staging;
-        temporary.has_guessable_name = identity.naming == PartialNaming::Destination;
+        temporary.naming = identity.naming;
         // The lock is not needed, but this call follows no symlink.
         let (journal, _) = match vfs.open_locked(&journal_path) {
             Err(e) if is_unavailable(&e, &journal_path) => return Ok(None),
             other => other.map_err(failed)?,
         };
 
-        if temporary.has_guessable_name {
-            // Network file systems map users, so a new file shows the owner of this user's files.
-            let own = owner_and_links(&Self::create(vfs, dir)?.file).map_err(failed)?;
-            let is_own = |file| owner_and_links(file).is_ok_and(|found| found == own);
+        if identity.naming == PartialNaming::Destination {
+            let own = Ownership::of_new_file(vfs, dir)?;
+            let is_own = |file| Ownership::of_file(file).is_ok_and(|found| found == own);
             if !is_own(&temporary.file) || !is_own(&journal) {
                 temporary.discard_foreign();
                 return Ok(None);
@@ -248,13 +267,10 @@ impl PartialFile {
         journal: Option<PathBuf>,
     ) -> io::Result<Self> {
         let (file, lock) = vfs.open_locked(path)?;
-        let vfs = Arc::clone(vfs);
-        let dir = dir.to_owned();
-        let path = path.to_owned();
         Ok(Self {
-            vfs,
-            dir,
-            path,
+            vfs: Arc::clone(vfs),
+            dir: dir.to_owned(),
+            path: path.to_owned(),
             file,
             journal,
             named: true,
@@ -262,8 +278,7 @@ impl PartialFile {
             lock: lock.into(),
             group: None,
             abort: AbortFlag::default(),
-            leaves_journal: false,
-            has_guessable_name: false,
+            naming: PartialNaming::Secret,
         })
     }
 
@@ -293,11 +308,7 @@ impl PartialFile {
         &self.lock
     }
 
-    pub(crate) fn vfs(&self) -> &dyn Vfs {
-        &*self.vfs
-    }
-
-    pub(crate) fn vfs_handle(&self) -> &Arc<dyn Vfs> {
+    pub(crate) fn vfs(&self) -> &Arc<dyn Vfs> {
         &self.vfs
     }
 
@@ -340,7 +351,8 @@ impl PartialFile {
         if self.abort.is_set() {
             self.fate = PartialRetention::default();
             // The next transfer would take a file with the owner of its source for a planted one.
-            let is_reusable = !self.has_guessable_name || self.reset_metadata().is_ok();
+            let is_reusable =
+                self.naming != PartialNaming::Destination || self.reset_metadata().is_ok();
             self.set_keep(self.is_resumable() && is_reusable);
             return Err(TransferError::ShuttingDown);
         }
@@ -353,7 +365,7 @@ impl PartialFile {
             Placement::Redundant(equal) => return Ok(equal),
         };
         self.named = false;
-        if !self.leaves_journal {
+        if self.naming != PartialNaming::Staging {
             self.remove_journal();
         }
         if durable && let Err(e) = self.sync(|| sync_dir_and_name(&*self.vfs, &self.dir)) {
@@ -453,12 +465,6 @@ impl Drop for PartialFile {
         }
         self.remove_journal();
     }
-}
-
-/// Returns the user who owns a file, and the number of its names.
-fn owner_and_links(file: &FileHandle) -> io::Result<(Option<u32>, u64)> {
-    let status = file.inode()?.status()?;
-    Ok((status.owner.map(|(user, _)| user), status.links))
 }
 
 /// Releases the space that is reserved behind the end of a file. Setting the same length again has

@@ -2,13 +2,11 @@
 //! become a file since, that file replaces the directory. All functions block.
 
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use octopii_vfs::internal::staging_name;
 use octopii_vfs::{FileKind, Vfs, VfsDir};
 
-use super::name::PartialName;
+use super::name::{PartialName, is_staging_name};
 use super::retention::if_present;
 
 /// A directory that is empty, or has only staging directories that this user has abandoned.
@@ -26,13 +24,10 @@ impl<'a> UnusedDir<'a> {
         path: &'a Path,
         is_file_in_use: &dyn Fn(&Path) -> bool,
     ) -> Option<Self> {
-        let user = staging_name();
         let mut staging_dirs = Vec::new();
         for name in base.list(path).ok()? {
-            let suffix = name.as_bytes().strip_prefix(user.as_bytes());
-            let is_of_user = matches!(suffix, Some([] | [b'-', ..]));
             let staging = path.join(&name);
-            if !is_of_user || is_locked(base, path) || is_locked(base, &staging) {
+            if !is_staging_name(&name) || is_locked(base, path) || is_locked(base, &staging) {
                 return None;
             }
             if base.list(&staging).ok()?.any(|name| is_file_in_use(&staging.join(name))) {

@@ -43,23 +43,19 @@ pub(crate) struct OpenDestination {
     pub(crate) archived: Option<Arc<ArchivedMetadata>>,
 }
 
-/// Result of opening a destination.
-pub(crate) enum OpenOutcome {
-    Sink(Box<OpenDestination>),
-    /// Another transfer uses the partial file, or a useless one has just been removed.
-    InUse,
-}
-
 impl OpenDestination {
     /// Opens the destination. With `resume`, continues from the partial file of an earlier
     /// transfer.
+    ///
+    /// Returns `None` if another transfer uses the partial file, or a useless one has just been
+    /// removed.
     pub(crate) fn open(
         with: &StorageResources,
         to: &Destination,
         announced: AnnouncedContent,
         resume: Option<JournalHeader>,
         level: AckLevel,
-    ) -> Result<OpenOutcome, TransferError> {
+    ) -> Result<Option<Box<Self>>, TransferError> {
         let AnnouncedContent { size, block_size, .. } = announced;
         let hasher = if resume.is_some() { Sha256::resumable() } else { Sha256::new() };
         let mut checker = BlockVerifier::new(hasher, 0, block_size);
@@ -68,15 +64,16 @@ impl OpenDestination {
         let mut have = ResumePoint::nothing();
         let target = match to {
             Destination::File { dir, name, existing } => {
+                let name = decode_name(name);
                 let cover = |file| with.layout.cover(file);
                 let mut temporary = match resume {
                     None => PartialFile::create(&with.vfs, dir)?.behind(cover)?,
                     Some(about) => {
-                        let identity = with.partial_identity(about, name);
+                        let identity = with.partial_identity(about, name.as_ref());
                         let Some((temporary, its_journal, content)) =
                             PartialFile::open_resumable(&with.vfs, dir, &identity, cover)?
                         else {
-                            return Ok(OpenOutcome::InUse);
+                            return Ok(None);
                         };
                         journal = Some(its_journal);
                         earlier = Arc::new(content);
@@ -108,7 +105,7 @@ impl OpenDestination {
                 let min_free_space = (!reserved).then_some(with.min_free_space);
                 StorageTarget::File {
                     temporary: Box::new(temporary),
-                    name: decode_name(name),
+                    name,
                     existing: *existing,
                     latest_numbers: Arc::clone(&with.latest_numbers),
                     attributes: announced.attributes,
@@ -121,7 +118,7 @@ impl OpenDestination {
             Destination::Memory { limit } => Self::in_memory(with, size, *limit)?,
         };
         let store = ChunkStorage { target, cached: false, written: 0 };
-        Ok(OpenOutcome::Sink(Box::new(Self {
+        Ok(Some(Box::new(Self {
             checker,
             store,
             journal,
@@ -171,17 +168,14 @@ impl OpenDestination {
             cached: false,
             written: 0,
         };
-        let journal = None;
-        let earlier = Arc::default();
-        let level = AckLevel::Verified;
         Ok(Box::new(Self {
             checker,
             store,
-            journal,
-            earlier,
+            journal: None,
+            earlier: Arc::default(),
             have,
             block_size,
-            level,
+            level: AckLevel::Verified,
             offered: None,
             archived: None,
         }))
@@ -229,15 +223,15 @@ impl OpenDestination {
                 let level = self.level.max(AckLevel::Verified);
                 let offered = OfferExtension { attributes, ..self.offered.unwrap_or_default() };
                 let metadata = FileMetadata::offered(offered, self.archived);
+                let vfs = Arc::clone(temporary.vfs());
                 let path = temporary.dir().join(&name);
                 if existing == Existing::Replace {
-                    metadata.advise(temporary.vfs(), &path);
-                    metadata.apply_to_replacement(temporary.vfs(), &**temporary.file(), &path)?;
+                    metadata.advise(&*vfs, &path);
+                    metadata.apply_to_replacement(&*vfs, &**temporary.file(), &path)?;
                 } else {
                     metadata.apply(&**temporary.file(), &path)?;
                 }
 
-                let vfs = Arc::clone(temporary.vfs_handle());
                 let dir = temporary.dir().to_owned();
                 let find_equal = || {
                     let extension = self.offered?;

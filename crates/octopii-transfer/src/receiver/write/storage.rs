@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use crate::protocol::blocks::buffer_pool::ALIGNMENT;
 use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::blocks::zero_pages::{PageRun, ZeroPageMap};
 use crate::protocol::relay::RelayEncodings;
-use crate::receiver::partial::identity::{ANY_SENDER, PartialIdentity};
+use crate::receiver::partial::identity::{PartialIdentity, PartialNaming, for_any_sender};
 use crate::receiver::partial::journal::JournalHeader;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::partial_file::PartialFile;
@@ -101,8 +102,8 @@ pub(crate) struct StorageResources {
     /// Maximum size of a file with holes that would not fit on the disk without them, in bytes.
     pub(crate) max_sparse_size: u64,
     pub(crate) layout: StagedFileLayout,
-    /// Name of the partial file, if the chunk is a file of a directory.
-    pub(crate) partial_name: Option<PartialName>,
+    /// For a resumable file of a directory, its path from the parent of its staging directory.
+    pub(crate) staged_file: Option<PathBuf>,
     /// Whether every sender is the receiving user, as over ssh.
     pub(crate) has_one_user: bool,
     pub(crate) abort: AbortFlag,
@@ -115,17 +116,17 @@ impl StorageResources {
     }
 
     /// Returns the partial file for the content that goes to `name`.
-    pub(crate) fn partial_identity(&self, offered: JournalHeader, name: &str) -> PartialIdentity {
-        let key = self.layout.resume_key(offered.key);
-        let mut identity = PartialIdentity::of_key(JournalHeader { key, ..offered });
-        if let Some(name) = &self.partial_name {
-            identity = identity.in_staging(name.clone());
-        }
-        if self.has_one_user {
-            let key = self.layout.resume_key(ANY_SENDER);
-            identity = identity.for_any_sender(name, key);
-        }
-        identity
+    pub(crate) fn partial_identity(&self, offered: JournalHeader, name: &Path) -> PartialIdentity {
+        let is_for_any_sender = self.has_one_user;
+        let mut header = if is_for_any_sender { for_any_sender(offered) } else { offered };
+        header.key = self.layout.resume_key(header.key);
+
+        let (name, naming) = match (&self.staged_file, is_for_any_sender) {
+            (Some(file), _) => (PartialName::of_destination(file), PartialNaming::Staging),
+            (None, true) => (PartialName::of_destination(name), PartialNaming::Destination),
+            (None, false) => (PartialName::of_key(header.key), PartialNaming::Secret),
+        };
+        PartialIdentity { name, naming, header, is_for_any_sender }
     }
 }
 

@@ -49,22 +49,16 @@ impl PartialFileSweeper {
         for root in base.list(Path::new(""))?.map(PathBuf::from) {
             let is_interrupted = base.attributes(&root.join(&own)).is_ok();
             if is_interrupted {
-                let swept = self.sweep_tree(base, &dir, &root, &own);
+                let swept = self.sweep_tree(base, &dir, &root);
                 report(&dir.join(root), swept);
             }
         }
         Ok(())
     }
 
-    /// Cleans up the received directory `root`. Sweeps only the staging directories with the name
-    /// `own`.
-    fn sweep_tree(
-        &self,
-        base: &dyn VfsDir,
-        base_path: &Path,
-        root: &Path,
-        own: &str,
-    ) -> io::Result<()> {
+    /// Cleans up the received directory `root`. Sweeps only the staging directories with this
+    /// user's plain name.
+    fn sweep_tree(&self, base: &dyn VfsDir, base_path: &Path, root: &Path) -> io::Result<()> {
         let opening_lock = self.opening_lock(&base_path.join(root));
         search(base, root, |parent, found| {
             let _held = opening_lock.lock();
@@ -73,19 +67,12 @@ impl PartialFileSweeper {
             if !found.files.is_empty() {
                 with_write_access(base, parent, || remove_files(base, &found.files))?;
             }
-            for staging in &found.dirs {
-                if staging.ends_with(own) {
-                    self.sweep_staging(base, base_path, staging)?;
-                }
+            for staging in found.dirs.iter().filter(|dir| dir.ends_with(staging_name())) {
+                remove_complete_files(base, staging)?;
+                self.sweep(&base_path.join(staging), &[]);
             }
             Ok(())
         })
-    }
-
-    fn sweep_staging(&self, base: &dyn VfsDir, base_path: &Path, staging: &Path) -> io::Result<()> {
-        remove_complete_files(base, staging)?;
-        self.sweep(&base_path.join(staging), &[]);
-        Ok(())
     }
 }
 

@@ -1,10 +1,9 @@
 //! The partial files in staging directories. All methods block.
 //!
 //! A partial file belongs to its destination path. Any later transfer of this user to that path
-//! continues it, whichever staging directory it is in. A lock shows that a running transfer has it.
+//! continues it (see `receiver/partial/takeover.rs`). A lock shows that a running transfer has it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -12,8 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use octopii_vfs::internal::staging_name;
-use octopii_vfs::{DirHandle, EntryKind, OpenMode, Status, Vfs};
+use octopii_vfs::{DirHandle, OpenMode, Vfs};
 use parking_lot::Mutex;
 
 use crate::directory::receiver::requested::HIDDEN_NAME_START;
@@ -24,10 +22,10 @@ const LOG: &str = "octopii_transfer::directory::receiver::place::partials";
 
 /// A staging directory.
 #[derive(Debug, Clone)]
-pub(super) struct StagingDir {
+pub(crate) struct StagingDir {
     /// Path below the base.
     pub(super) path: PathBuf,
-    pub(super) absolute: PathBuf,
+    pub(crate) absolute: PathBuf,
 }
 
 /// Which hidden files of earlier transfers stay.
@@ -45,7 +43,7 @@ pub(super) enum StagingRetention {
 /// Continues, keeps and removes partial files for one transfer.
 #[derive(Debug)]
 pub(super) struct TreePartialFiles {
-    vfs: Arc<dyn Vfs>,
+    pub(super) vfs: Arc<dyn Vfs>,
     base: DirHandle,
     retention: StagingRetention,
     /// Whether the partial files in the own staging directories stay for a later transfer, if this
@@ -56,8 +54,6 @@ pub(super) struct TreePartialFiles {
     /// The large files that were offered and are not at their destination yet, by their hidden path
     /// when complete.
     unfinished: Mutex<BTreeMap<PathBuf, UnfinishedFile>>,
-    /// For each own staging directory, the names of the others beside it that this user owns.
-    neighbours: Mutex<BTreeMap<PathBuf, Vec<OsString>>>,
 }
 
 #[derive(Debug)]
@@ -76,7 +72,6 @@ impl TreePartialFiles {
             keeps_own,
             has_removed: AtomicBool::new(false),
             unfinished: Mutex::default(),
-            neighbours: Mutex::default(),
         }
     }
 
@@ -88,39 +83,11 @@ impl TreePartialFiles {
 
     /// Prepares the partial file `name` in `own`, which is renamed to `complete` when all content
     /// has arrived.
-    ///
-    /// If an earlier transfer has left the file in another staging directory, moves it here.
-    pub(super) fn begin(&self, own: &StagingDir, name: &PartialName, complete: PathBuf) {
-        if !self.is_unfinished(own, name) {
-            self.reopen_complete(own, name, &complete);
+    pub(super) fn begin(&self, own: StagingDir, name: PartialName, complete: PathBuf) {
+        if !self.is_unfinished(&own, &name) {
+            self.reopen_complete(&own, &name, &complete);
         }
-        let file = UnfinishedFile { dir: own.clone(), name: name.clone() };
-        self.unfinished.lock().insert(complete, file);
-        if self.vfs.metadata(&name.file_in(&own.absolute)).is_ok() {
-            return;
-        }
-
-        for dir in &self.dirs_beside(own) {
-            match self.take_over(dir, own, name) {
-                Ok(()) => return,
-                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                Err(e) => {
-                    tracing::debug!(
-                        target: LOG,
-                        dir = %dir.display(),
-                        "cannot resume from a partial file: {e}"
-                    );
-                }
-            }
-        }
-    }
-
-    /// Moves the partial file `name` and its journal from `dir` to `own`. Fails if a running
-    /// transfer has it.
-    fn take_over(&self, dir: &Path, own: &StagingDir, name: &PartialName) -> io::Result<()> {
-        let _lock = name.lock_in(&*self.vfs, dir)?;
-        self.vfs.rename(&name.journal_in(dir), &name.journal_in(&own.absolute))?;
-        self.vfs.rename(&name.file_in(dir), &name.file_in(&own.absolute))
+        self.unfinished.lock().insert(complete, UnfinishedFile { dir: own, name });
     }
 
     /// Turns the complete file that a killed process has left beside its journal into the partial
@@ -148,50 +115,14 @@ impl TreePartialFiles {
         exists(name.journal_in(&dir.absolute)) && !exists(name.file_in(&dir.absolute))
     }
 
-    /// Returns the absolute paths of `own`, and of the other staging directories of this user
-    /// beside it.
-    pub(super) fn dirs_beside(&self, own: &StagingDir) -> Vec<PathBuf> {
-        let mut known = self.neighbours.lock();
-        let others =
-            known.entry(own.path.clone()).or_insert_with(|| self.list_neighbours(&own.path));
-        let mut dirs = vec![own.absolute.clone()];
-        dirs.extend(others.iter().map(|name| own.absolute.with_file_name(name)));
-        dirs
-    }
-
-    fn list_neighbours(&self, own: &Path) -> Vec<OsString> {
-        let user = staging_name();
-        // Any user can choose the name. The owner is compared with a directory, because network
-        // file systems map users.
-        let Some(own_status) = self.directory_status(own) else { return Vec::new() };
-        let uid = |status: Status| status.owner.map(|(uid, _)| uid);
-
-        let mut found = Vec::new();
-        for name in self.base.list(own.parent().unwrap_or(own)).unwrap_or_default() {
-            let is_of_user =
-                matches!(name.as_bytes().strip_prefix(user.as_bytes()), Some([] | [b'-', ..]));
-            let path = own.with_file_name(&name);
-            if is_of_user
-                && path != own
-                && let Some(status) = self.directory_status(&path)
-                && uid(status) == uid(own_status)
-            {
-                found.push(name);
-            }
-        }
-        found
-    }
-
-    fn directory_status(&self, path: &Path) -> Option<Status> {
-        self.base.status(path).ok().filter(|found| found.attributes.kind == EntryKind::Directory)
-    }
-
     /// Removes the journal of a large file that has left its hidden path `complete`. Does nothing
     /// for another path.
     pub(super) fn finish(&self, complete: &Path) {
-        let Some(UnfinishedFile { dir, name }) = self.unfinished.lock().remove(complete) else {
-            return;
-        };
+        let Some(file) = self.unfinished.lock().remove(complete) else { return };
+        self.remove_journal(&file.dir, &file.name);
+    }
+
+    fn remove_journal(&self, dir: &StagingDir, name: &PartialName) {
         if let Err(e) = if_present(self.base.remove_file(&name.journal_in(&dir.path))) {
             tracing::debug!(
                 target: LOG, dir = %dir.absolute.display(),
@@ -209,32 +140,17 @@ impl TreePartialFiles {
                 continue;
             }
 
-            let file = name.file_in(&dir.absolute);
-            let journal = name.journal_in(&dir.absolute);
             let complete = dir.absolute.join(complete.file_name().unwrap_or_default());
-            if self.vfs.rename(&complete, &file).is_ok() {
-                continue;
-            }
-
-            // A journal without its file is of no use.
-            if let Err(e) = if_present(self.vfs.remove_file(&journal)) {
-                tracing::debug!(
-                    target: LOG, dir = %dir.absolute.display(),
-                    "cannot remove a journal: {e}"
-                );
+            if self.vfs.rename(&complete, &name.file_in(&dir.absolute)).is_err() {
+                // A journal without its file is of no use.
+                self.remove_journal(&dir, &name);
             }
         }
-    }
-
-    /// Returns whether a running transfer has the partial file `name` in the absolute `dir`.
-    pub(super) fn is_in_use(&self, dir: &Path, name: &PartialName) -> bool {
-        name.is_in_use(&*self.vfs, dir)
     }
 
     /// Removes everything from a staging directory that no transfer is using or should continue,
     /// and then the directory itself. Returns whether it is gone.
     pub(super) fn clear(&self, dir: &StagingDir, is_own: bool) -> io::Result<bool> {
-        self.neighbours.lock().remove(&dir.path);
         // Another transfer locks its directory in the root, and has only its files locked below.
         let lock = if is_own { Ok(None) } else { self.base.lock_dir(&dir.path) };
         let _lock = match lock {
@@ -279,7 +195,7 @@ impl TreePartialFiles {
     ) -> io::Result<()> {
         let mut unused = Vec::new();
         for name in names {
-            if is_own && self.is_in_use(&dir.absolute, &name) {
+            if is_own && name.is_in_use(&*self.vfs, &dir.absolute) {
                 // The sender has given this file up.
                 if_present(self.base.remove_file(&name.journal_in(&dir.path)))?;
                 if_present(self.base.remove_file(&name.file_in(&dir.path)))?;

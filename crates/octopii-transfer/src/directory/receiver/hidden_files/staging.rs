@@ -252,7 +252,7 @@ impl StagingArea {
         self.staging_dir_of(&file.path).path.join(file.hidden_name())
     }
 
-    fn staging_dir_of(&self, file: &Path) -> StagingDir {
+    pub(crate) fn staging_dir_of(&self, file: &Path) -> StagingDir {
         self.locate(self.dir_for(file).join(self.name()))
     }
 
@@ -260,20 +260,18 @@ impl StagingArea {
         StagingDir { absolute: self.absolute(&path), path }
     }
 
-    /// Returns the name of the partial file for the large file at `path`. It does not depend on the
-    /// root of the transfer.
-    pub(crate) fn partial_name(&self, path: &Path) -> PartialName {
-        let dir = self.dir_for(path);
-        PartialName::of_destination(path.strip_prefix(dir).unwrap_or(path))
+    /// Returns the path of a large file from the parent of its staging directory. It does not
+    /// depend on the root of the transfer.
+    pub(crate) fn staged<'a>(&self, file: &'a Path) -> &'a Path {
+        file.strip_prefix(self.dir_for(file)).unwrap_or(file)
     }
 
-    /// Returns the name of the partial file for a large file, and moves one of an earlier transfer
-    /// there.
-    pub(crate) fn begin_partial(&self, file: &RequestedFile) -> PartialName {
-        let name = self.partial_name(&file.path);
+    /// Notes that a large file gets a partial file. Returns its [staged](Self::staged) path.
+    pub(crate) fn begin_partial(&self, file: &RequestedFile) -> PathBuf {
+        let staged = self.staged(&file.path);
         let own = self.staging_dir_of(&file.path);
-        self.partials.begin(&own, &name, self.large(file));
-        name
+        self.partials.begin(own, PartialName::of_destination(staged), self.large(file));
+        staged.to_owned()
     }
 
     /// Notes that the file at the hidden path `at` is at its destination, or has been discarded.
@@ -289,15 +287,9 @@ impl StagingArea {
         }
     }
 
-    /// Returns the absolute paths of this user's staging directories beside a large file.
-    pub(crate) fn dirs_beside(&self, file: &RequestedFile) -> Vec<PathBuf> {
-        self.partials.dirs_beside(&self.staging_dir_of(&file.path))
-    }
-
     /// Returns whether `path` is a partial file or a journal that a running transfer has locked.
     pub(crate) fn is_in_use(&self, path: &Path) -> bool {
-        let Some(name) = path.file_name().and_then(PartialName::parse) else { return false };
-        self.partials.is_in_use(&self.absolute(path.parent().unwrap_or(path)), &name)
+        PartialName::is_in_use_at(&*self.partials.vfs, &self.absolute(path))
     }
 
     /// Returns `None` unless `dir` is empty, or has only abandoned staging directories.

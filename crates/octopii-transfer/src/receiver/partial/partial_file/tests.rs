@@ -92,9 +92,14 @@ fn a_sweep_takes_what_the_dead_left_and_nothing_else() {
     assert_eq!(sweep(&*vfs, &missing, KEEPING, SystemTime::now(), &[]).unwrap().removed, 0);
 }
 
+fn identity(n: u8) -> PartialIdentity {
+    let header = JournalHeader { key: ResumeKey([n; 16]), size: None, block_size: 4096 };
+    let name = PartialName::of_key(header.key);
+    PartialIdentity { name, naming: PartialNaming::Secret, header, is_for_any_sender: false }
+}
+
 fn abandon(vfs: &Arc<dyn Vfs>, dir: &Path, n: u8) {
-    let about = JournalHeader { key: ResumeKey([n; 16]), size: None, block_size: 4096 };
-    let identity = PartialIdentity::of_key(about);
+    let identity = identity(n);
     let (mut file, _, _) = PartialFile::open_resumable(vfs, dir, &identity, Ok).unwrap().unwrap();
     assert!(
         PartialFile::open_resumable(vfs, dir, &identity, Ok).unwrap().is_none(),
@@ -164,8 +169,7 @@ fn what_is_kept_takes_no_more_room_than_it_has_bytes() {
     // The temporary directory can be in memory, but this binary is on a disk.
     let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let (dir, vfs) = (dir.path(), RealVfs::shared());
-    let about = JournalHeader { key: ResumeKey([1; 16]), size: None, block_size: 4096 };
-    let identity = PartialIdentity::of_key(about);
+    let identity = identity(1);
     let open = || PartialFile::open_resumable(&vfs, dir, &identity, Ok).unwrap().unwrap().0;
     let mut file = open();
     file.file().allocate(64 << 20).unwrap();
