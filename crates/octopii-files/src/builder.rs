@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use octopii_macros::compile_once;
@@ -40,6 +41,7 @@ pub struct FileNodeOptions {
 pub struct FileNodeBuilder {
     options: FileNodeOptions,
     router: Router,
+    server: ServerOptions,
     policies: Vec<InstallPolicy>,
     shared: Vec<SharedPath>,
     vfs: Arc<dyn Vfs>,
@@ -74,6 +76,7 @@ impl FileNodeBuilder {
         Self {
             options,
             router: Router::new(),
+            server: ServerOptions::default(),
             policies: Vec::new(),
             shared: Vec::new(),
             vfs: RealVfs::shared(),
@@ -106,6 +109,12 @@ impl FileNodeBuilder {
     /// Sets the RPC handlers.
     pub fn router(mut self, router: Router) -> Self {
         self.router = router;
+        self
+    }
+
+    /// Sets the limits of the RPC server.
+    pub fn server_options(mut self, options: ServerOptions) -> Self {
+        self.server = options;
         self
     }
 
@@ -184,10 +193,15 @@ impl FileNodeBuilder {
         let services = FileServices::start(&endpoint, options, &mut self.router, |transfer| {
             self.policies.into_iter().for_each(|install| install(transfer));
         });
+        let drain_timeout = self.server.drain_timeout;
         let server =
-            Server::spawn(&endpoint, StreamKind::Rpc, self.router, ServerOptions::default())
-                .expect(FRESH);
-        Ok(FileNode::new(Arc::new(SmallNode { stopped: OnceCell::new(), server, services })))
+            Server::spawn(&endpoint, StreamKind::Rpc, self.router, self.server).expect(FRESH);
+        Ok(FileNode::new(Arc::new(SmallNode {
+            stopped: OnceCell::new(),
+            drain_timeout,
+            server,
+            services,
+        })))
     }
 
     fn bind(&self, executor: &Executor) -> Result<Endpoint, BindError> {
@@ -208,13 +222,15 @@ impl FileNodeBuilder {
 struct SmallNode {
     /// Set when the shutdown is complete.
     stopped: OnceCell<()>,
+    /// Time for the calls in progress at a shutdown.
+    drain_timeout: Duration,
     server: Server,
     services: FileServices,
 }
 
 impl SmallNode {
     async fn drain_and_close(&self) {
-        let cut_off = self.server.drain(ServerOptions::default().drain_timeout).await;
+        let cut_off = self.server.drain(self.drain_timeout).await;
         if cut_off > 0 {
             tracing::info!("interrupting {cut_off} calls that are still running");
         }

@@ -1,5 +1,7 @@
 //! One call of `octopii rsync`, from its words to its exit code.
 
+mod host_connection;
+mod host_report;
 pub(super) mod output;
 mod paths;
 mod run;

@@ -48,7 +48,7 @@ impl JobHandler for HostJobs {
         job: &[u8],
         builder: FileNodeBuilder,
         node: Arc<OnceLock<FileNode>>,
-    ) -> (FileNodeBuilder, String) {
+    ) -> io::Result<(FileNodeBuilder, Vec<u8>)> {
         rsync::serve(job, builder, node)
     }
 

@@ -11,32 +11,29 @@
 //! that arrived may therefore be missing from the output.
 
 use std::ffi::OsString;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use octopii_files::internal::FileNodeBuilder;
-use octopii_rpc::{Bincode, Code, Codec};
+use octopii_rpc::{Bincode, Codec};
 use octopii_ssh::internal::paths::LinkPolicy;
 use octopii_ssh::internal::{
     self as ssh, ErrorKind, LoginTimeout, Session, SessionPlan, StopSignal, Stopped, Task,
     TemporaryNode, Transport,
 };
 use octopii_transport::Executor;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tempfile::TempDir;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
+use super::host_connection::HostConnection;
 use super::paths::{self, RunPaths};
-use crate::change::Change;
 use crate::destination;
 use crate::error::{Error, ExitCode, describe};
 use crate::layers::running_writes::WRITES;
 use crate::options::Options;
-use crate::roles::host::{END, EVENTS, Job, JobAnswer, WAIT};
+use crate::roles::host::{Job, JobAnswer};
 use crate::roles::{
     Event, EventCallback, LONGEST_WAIT, LocalCopy, RETRIES, ReceivingEnd, SendingEnd,
 };
@@ -50,16 +47,6 @@ const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 const MAX_TIMEOUT: Duration = Duration::from_secs(364 * 24 * 3600);
 
 const STOPPED: &str = "stopped; repeat the command to continue";
-
-/// Number of answers of the host after which earlier losses no longer count.
-const STABLE_CALLS: u64 = 120;
-
-/// Shortest time limit for a call without `--timeout`, and the pause after one that has failed.
-const CALL_TIMEOUT: Duration = Duration::from_secs(300);
-const PAUSE: Duration = Duration::from_millis(300);
-
-/// Interval at which a push asks for the last event of its host.
-const END_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Owns the local node and the temporary files of a run. End it with [`close`](Self::close).
 pub(super) struct Run<'a> {
@@ -223,7 +210,8 @@ async fn copy_with_host(
     stop: &mut StopSignal,
 ) -> Result<(), Error> {
     let events = Arc::clone(&sender.events);
-    let answer: JobAnswer = serde_json::from_str(&session.shared()[0]).map_err(|e| {
+    let remote = &session.hosts()[0];
+    let answer: JobAnswer = Bincode::decode(&remote.answer()).map_err(|e| {
         Error::new(ExitCode::PROTOCOL, format!("cannot understand the host's answer: {e}"))
     })?;
     let file_name = match answer {
@@ -234,18 +222,21 @@ async fn copy_with_host(
         }
     };
 
-    let remote = &session.hosts()[0];
     let host = HostConnection {
-        session,
+        node: session.node(),
         remote,
         addr: remote.first_login().await?,
         retries: hosts.retries,
         limit: sender.options.time_limit(),
-        silence: hosts.silence,
+        events: &events,
     };
-    let sender = receiver.is_none().then_some(SendingEnd { file_name, ..sender });
-    let mut running = Box::pin(host.run(sender, receiver, &events));
-    stop.guard_transfer(session.node(), STOPPED, running.as_mut()).await?
+    let mut running = match receiver {
+        Some(receiver) => host.pull(receiver).boxed_local(),
+        None => host.push(SendingEnd { file_name, ..sender }).boxed_local(),
+    };
+    let sent = stop.guard_transfer(session.node(), STOPPED, running.as_mut()).await??;
+    events(Event::End(sent));
+    Ok(())
 }
 
 /// Only the variable selects the transport, because the options are those of rsync.
@@ -299,193 +290,5 @@ impl From<ssh::Error> for Error {
 impl From<Stopped> for Error {
     fn from(stopped: Stopped) -> Self {
         Self::new(ExitCode::INTERRUPTED, stopped.to_string())
-    }
-}
-
-fn lost(why: &str) -> Error {
-    Error::new(
-        ExitCode::PROTOCOL,
-        format!("lost the connection to the host: {why}; repeat the command to continue"),
-    )
-}
-
-struct HostConnection<'a> {
-    session: &'a Session,
-    remote: &'a ssh::RemoteHost,
-    addr: SocketAddr,
-    retries: u32,
-    limit: Option<Duration>,
-    silence: Duration,
-}
-
-impl HostConnection<'_> {
-    /// Passes the events of the host on. In a push, sends meanwhile.
-    async fn run(
-        &self,
-        sender: Option<SendingEnd>,
-        receiver: Option<&ReceivingEnd>,
-        events: &EventCallback,
-    ) -> Result<(), Error> {
-        let sent = match sender {
-            Some(sender) => self.push(sender, events).await?,
-            None => {
-                let pulled = self.listen(&mut 0, receiver, events).await;
-                pulled.inspect_err(|_| self.session.node().abort_transfers())?
-            }
-        };
-        events(Event::End(sent));
-        Ok(())
-    }
-
-    /// Sends, and passes the events of the host on. Returns the number of bytes that were sent.
-    async fn push(&self, sender: SendingEnd, events: &EventCallback) -> Result<u64, Error> {
-        let (ends, mut new_end) = watch::channel(());
-        let listening = async {
-            let mut number = 0;
-            // A sender that has missed its result repeats the transfer, which has events again.
-            loop {
-                if let Err(error) = self.listen(&mut number, None, events).await {
-                    return error;
-                }
-                ends.send_replace(());
-            }
-        };
-        let pushing = async {
-            let sent = sender.run(self.session.node(), self.addr).await;
-            if !sent.is_first_attempt {
-                // The last event so far can be that of an earlier attempt.
-                new_end.mark_unchanged();
-            }
-
-            // After a copy without failures, the host adds its last event without being asked.
-            let asking = async {
-                let mut losses = 0;
-                loop {
-                    self.call::<_, ()>(END, &(), &mut losses).await?;
-                    // The login can be lost before the event arrives. The next remote side has not
-                    // been asked.
-                    tokio::time::sleep(END_INTERVAL).await;
-                }
-            };
-            tokio::select! {
-                biased;
-                _ = new_end.changed() => Ok(sent.bytes),
-                failed = asking => failed,
-            }
-        };
-
-        let mut pushing = pin!(pushing);
-        let outcome = tokio::select! {
-            biased;
-            pushed = &mut pushing => pushed,
-            error = listening => Err(error),
-        };
-        if outcome.is_err() {
-            // Dropping the transfer first would cancel it, and the receiver would remove its
-            // partial file.
-            self.session.node().abort_transfers();
-        }
-        outcome
-    }
-
-    /// Returns the number in the last event. `number` counts the calls. A pull has a `receiver`.
-    async fn listen(
-        &self,
-        number: &mut u64,
-        receiver: Option<&ReceivingEnd>,
-        events: &EventCallback,
-    ) -> Result<u64, Error> {
-        let mut failures = 0;
-        let mut was_lost = false;
-        let mut lacks_events = false;
-        let mut has_failed = false;
-        let mut logins = self.remote.logins();
-        loop {
-            let before = failures;
-            let answer = self.call::<_, Vec<Event>>(EVENTS, &*number, &mut failures).await?;
-            *number += 1;
-            // While a pager holds the output up, no call is there to fail.
-            let earlier_logins = std::mem::replace(&mut logins, self.remote.logins());
-            let has_new_login = logins != earlier_logins;
-            if (failures > before || has_new_login) && receiver.is_none() {
-                was_lost = true;
-                lacks_events = true;
-            }
-            for event in answer {
-                match &event {
-                    // The lost host has ended the transfer, and may have had errors to report.
-                    Event::End(_) if lacks_events => {
-                        return Err(lost(
-                            "the host's last messages are missing, and may have included errors",
-                        ));
-                    }
-                    Event::End(sent) => {
-                        if !has_failed && let Some(receiver) = receiver {
-                            let defect = receiver.defect.lock().take();
-                            if let Some(Error { code, message }) = defect {
-                                events(Event::Failed(code, message));
-                            }
-                        }
-                        return Ok(*sent);
-                    }
-                    Event::Failed(..) | Event::Change(Change::Error(_)) => has_failed = true,
-                    Event::Change(
-                        Change::Notice(_) | Change::NotCopied(_) | Change::Warning(_),
-                    ) => {}
-                    Event::Change(_) if receiver.is_some() => {
-                        return Err(lost(
-                            "the host broke the protocol by reporting a change to the local \
-                             destination",
-                        ));
-                    }
-                    // The lost attempt has left this time.
-                    Event::Change(Change::Item(item))
-                        if was_lost && item.flags.is_only_time_of_directory() =>
-                    {
-                        continue;
-                    }
-                    Event::Change(Change::Totals(_)) => lacks_events = false,
-                    _ => {}
-                }
-                events(event);
-            }
-            if number.is_multiple_of(STABLE_CALLS) {
-                failures = 0;
-            }
-        }
-    }
-
-    /// Calls the host, and again after another login. `failures` counts the recent losses.
-    async fn call<Req: Serialize + Sync, Resp: DeserializeOwned>(
-        &self,
-        method: &str,
-        request: &Req,
-        failures: &mut u32,
-    ) -> Result<Resp, Error> {
-        let rpc = self.session.node().rpc();
-        let limit =
-            self.limit.map_or(CALL_TIMEOUT.max(self.silence + TIMEOUT_MARGIN), |it| it + WAIT);
-        loop {
-            let status = match rpc.call(self.addr, method, request, limit).await {
-                Ok(answer) => return Ok(answer),
-                Err(status) => status,
-            };
-            if status.code == Code::DeadlineExceeded && self.limit.is_some() {
-                return Err(Error::new(
-                    ExitCode::TIMEOUT,
-                    "the host did not answer within the --timeout",
-                ));
-            }
-            tokio::time::sleep(PAUSE).await;
-            loop {
-                *failures += 1;
-                if *failures > self.retries {
-                    return Err(lost(&status.message));
-                }
-                if self.remote.restore().await {
-                    break;
-                }
-            }
-        }
     }
 }

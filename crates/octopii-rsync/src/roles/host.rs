@@ -1,48 +1,49 @@
-//! The end on the host. The command asks it for its events until the last one.
+//! The end on the host. It gets one job, gives one answer, and returns its events on one stream.
 //! `octopii-ssh/formats/ssh.md` describes that.
 //!
-//! A slow reader of the output thus slows the transfer down, instead of filling a queue.
+//! The queue of events and the stream have limits, so a slow reader of the output slows the
+//! transfer down.
 //!
 //! A host keeps nothing between logins. After a loss, the next remote side gets the same job, and
 //! finds the complete files unchanged.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
+use std::io;
+use std::net::SocketAddr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, OnceLock, mpsc};
-use std::time::{Duration, Instant};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, ready};
+use futures_util::{FutureExt, Stream, StreamExt, stream};
 use octopii_files::internal::{FileNode, FileNodeBuilder};
-use octopii_rpc::{Bincode, Codec, Context, Router};
+use octopii_rpc::{Bincode, Code, Codec, Context, Router, ServerOptions, Status};
 use octopii_ssh::internal::LOGIN_HOME;
+use octopii_transport::Executor;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{Event, EventCallback, ReceivingEnd, SendingEnd};
-use crate::change::Change;
+use super::{Event, EventCallback, LONGEST_WAIT, ReceivingEnd, SendingEnd};
 use crate::error::{Error, ExitCode};
 use crate::layers::running_writes::WRITES;
 use crate::options::Options;
 
-/// Returns the next events for a growing number, and the same ones again for the same number.
+/// Streams the events of the host, with a `None` after each [`HEARTBEAT`] without one. In a pull,
+/// this call starts the transfer. A remote side serves it only once.
 pub(crate) const EVENTS: &str = "rsync.events";
 
 /// Tells a receiving host that the transfer has ended. It knows that of a copy without failures.
 pub(crate) const END: &str = "rsync.end";
 
-/// Time for which a call waits for the first event.
-pub(crate) const WAIT: Duration = Duration::from_millis(500);
+/// Longest pause in the stream of events.
+pub(crate) const HEARTBEAT: Duration = Duration::from_millis(500);
 
-/// Time for which the answer of a receiving host waits for the last event. That event usually
-/// follows the others at once, and would otherwise need a further round trip.
-const LINGER: Duration = Duration::from_millis(20);
-
-/// Maximum number of events that wait for the command, and of the bytes of names in one answer.
+/// Maximum number of events that wait for the stream.
 const MAX_EVENTS: usize = 8192;
-const MAX_NAMES: usize = 1 << 20;
 
 /// What the command asks of the host.
 #[derive(Serialize, Deserialize)]
@@ -60,22 +61,19 @@ pub(crate) struct Job {
 /// The answer to a job, with the [`ReceivingEnd::file_name`] of the host.
 pub(crate) type JobAnswer = Result<Option<OsString>, Error>;
 
-/// The events on their way to the command.
-struct EventQueue {
-    waiting: mpsc::Receiver<Event>,
-    /// The number of the latest call.
-    latest: Option<u64>,
-    /// The answer to that call.
-    answer: Vec<Event>,
+/// The part of a host in a run.
+enum HostRole {
+    Sender(SendingEnd),
+    Receiver(ReceivingEnd),
 }
 
-/// Gives the node of a host its job, and returns the `JobAnswer` in JSON. `node` is set before the
+/// Gives the node of a host its job, and returns the encoded `JobAnswer`. `node` is set before the
 /// first call.
 pub fn serve(
     job: &[u8],
-    builder: FileNodeBuilder,
+    mut builder: FileNodeBuilder,
     node: Arc<OnceLock<FileNode>>,
-) -> (FileNodeBuilder, String) {
+) -> io::Result<(FileNodeBuilder, Vec<u8>)> {
     let (queued, waiting) = mpsc::sync_channel(MAX_EVENTS);
     let events: EventCallback = Arc::new(move |event: Event| {
         if queued.send(event).is_err() {
@@ -83,39 +81,71 @@ pub fn serve(
                 no longer reads events");
         }
     });
-    let (builder, sender, answer): (_, _, JobAnswer) = match open(job, &events) {
-        Ok((sender, None)) => (builder, Some(sender), Ok(None)),
-        Ok((_, Some(mut receiver))) => {
-            receiver.ending = Some(Arc::clone(&events));
-            (receiver.install(builder), None, Ok(receiver.file_name))
+
+    let mut router = Router::new();
+    let answer: JobAnswer = match open(job, &events) {
+        Ok(HostRole::Sender(sender)) => {
+            register_events(&mut router, node, waiting, Some(sender));
+            Ok(None)
         }
-        Err(refusal) => (builder, None, Err(refusal)),
+        Ok(HostRole::Receiver(mut receiver)) => {
+            receiver.ending = Some(Arc::clone(&events));
+            builder = receiver.install(builder);
+            register_events(&mut router, Arc::clone(&node), waiting, None);
+            router.register(END, move |_: Context, (): ()| {
+                end(node.wait().clone(), Arc::clone(&events), 0).map(Ok)
+            });
+            Ok(receiver.file_name)
+        }
+        Err(refusal) => Err(refusal),
     };
 
-    // The events of a sender must arrive before the files that they describe.
-    let linger = if sender.is_some() { Duration::ZERO } else { LINGER };
-    let sender = Mutex::new(sender);
-    let queue = Arc::new(Mutex::new(EventQueue { waiting, latest: None, answer: Vec::new() }));
-    let mut router = Router::new();
-    let own = Arc::clone(&node);
-    let ending = Arc::clone(&events);
-    router.register(END, move |_: Context, (): ()| end(own.wait().clone(), Arc::clone(&ending), 0));
+    // The command can wait for a pager.
+    let options = ServerOptions { stream_idle: LONGEST_WAIT, ..ServerOptions::default() };
+    let answer = Bincode::encode(&answer).map_err(io::Error::other)?;
+    Ok((builder.router(router).server_options(options), answer))
+}
 
-    router.register(EVENTS, move |context: Context, number: u64| {
-        let node = node.wait().clone();
-        let queue = Arc::clone(&queue);
-        let events = Arc::clone(&events);
-        // The first call starts a pull.
-        if let Some(sender) = sender.lock().take() {
-            let own = node.clone();
-            node.executor().handle().spawn(async move {
-                let sent = sender.run(&own, context.remote_addr).await;
-                end(own, events, sent.bytes).await
-            });
+fn register_events(
+    router: &mut Router,
+    node: Arc<OnceLock<FileNode>>,
+    waiting: mpsc::Receiver<Event>,
+    sender: Option<SendingEnd>,
+) {
+    // A second stream would lack the events that were lost with the first one.
+    let unused = Mutex::new(Some((waiting, sender)));
+    router.register_server_stream(EVENTS, move |context: Context, (): ()| {
+        let Some((waiting, sender)) = unused.lock().take() else {
+            return ready(Err(Status::new(Code::DataLoss, "the host's messages were interrupted")));
+        };
+        let node = node.wait();
+        if let Some(sender) = sender {
+            node.executor().handle().spawn(send(sender, node.clone(), context.remote_addr));
         }
-        async move { Ok(node.executor().blocking(move || take(&queue, number, linger)).await) }
+        ready(Ok(stream_of(waiting, node.executor().clone())))
     });
-    (builder.router(router), serde_json::json!(answer).to_string())
+    router.allow_any_deadline(EVENTS);
+}
+
+/// Returns the events of a queue, and the heartbeats between them.
+fn stream_of(
+    waiting: mpsc::Receiver<Event>,
+    executor: Executor,
+) -> impl Stream<Item = Result<Option<Event>, Status>> {
+    let next_batch = |waiting: mpsc::Receiver<Event>| {
+        let mut batch = match waiting.recv_timeout(HEARTBEAT) {
+            Ok(first) => vec![Some(first)],
+            Err(RecvTimeoutError::Timeout) => vec![None],
+            Err(RecvTimeoutError::Disconnected) => return None,
+        };
+        batch.extend(waiting.try_iter().take(MAX_EVENTS).map(Some));
+        Some((batch, waiting))
+    };
+    let batches = stream::unfold(waiting, move |waiting| {
+        let executor = executor.clone();
+        async move { executor.blocking(move || next_batch(waiting)).await }
+    });
+    batches.flat_map(stream::iter).map(Ok)
 }
 
 /// Lets the running writes of `--inplace` on a host finish, also if the command has gone.
@@ -123,7 +153,7 @@ pub fn finish_writes() -> BoxFuture<'static, ()> {
     Box::pin(WRITES.finish())
 }
 
-fn open(job: &[u8], events: &EventCallback) -> Result<(SendingEnd, Option<ReceivingEnd>), Error> {
+fn open(job: &[u8], events: &EventCallback) -> Result<HostRole, Error> {
     let unknown = |e| {
         Error::new(
             ExitCode::UNSUPPORTED,
@@ -133,7 +163,7 @@ fn open(job: &[u8], events: &EventCallback) -> Result<(SendingEnd, Option<Receiv
             ),
         )
     };
-    let Job { words, lists, mut sources, destination, is_pull, file_name } =
+    let Job { words, lists, sources, destination, is_pull, file_name } =
         Bincode::decode(job).map_err(unknown)?;
     let paths = sources.iter().chain([&destination]).cloned().collect();
     let mut options = Options {
@@ -142,68 +172,39 @@ fn open(job: &[u8], events: &EventCallback) -> Result<(SendingEnd, Option<Receiv
         is_remote: true,
         ..Options::parse(&words)?
     };
-    if !is_pull {
-        for dir in options.link_dest.iter_mut().chain(&mut options.backup_dir) {
-            *dir = expand_home(dir)?;
-        }
-    }
-    let options = Arc::new(options);
-    let mut receiver = None;
     if is_pull {
-        sources = sources.iter().map(|path| expand(path)).collect::<Result<Vec<_>, _>>()?.concat();
-    } else {
-        let [path] = &expand(&destination)?[..] else {
-            return Err(Error::new(
-                ExitCode::SELECTION,
-                format!("{} matches several destinations: name one", destination.display()),
-            ));
-        };
-        receiver = Some(ReceivingEnd::new(&options, &sources, path.as_ref(), events)?);
-    }
-    // After a loss, the command logs in again, and the next remote side continues.
-    Ok((
-        SendingEnd {
-            options,
-            sources,
+        let sources = sources.iter().map(|path| expand(path)).collect::<Result<Vec<_>, _>>()?;
+        return Ok(HostRole::Sender(SendingEnd {
+            options: Arc::new(options),
+            sources: sources.concat(),
             file_name,
             events: Arc::clone(events),
             local: None,
+            // After a loss, the command logs in again, and the next remote side continues.
             retries: 0,
-        },
-        receiver,
-    ))
-}
-
-async fn end(node: FileNode, events: EventCallback, sent: u64) -> Result<(), octopii_rpc::Status> {
-    node.executor().blocking(move || events(Event::End(sent))).await;
-    Ok(())
-}
-
-/// Blocks.
-fn take(queue: &Mutex<EventQueue>, number: u64, linger: Duration) -> Vec<Event> {
-    let EventQueue { waiting, latest, answer } = &mut *queue.lock();
-    if latest.replace(number) != Some(number) {
-        *answer = Vec::new();
-        let mut names = 0;
-        let mut end = Instant::now() + WAIT;
-        while let Ok(event) = waiting.recv_timeout(end.saturating_duration_since(Instant::now())) {
-            end = end.min(Instant::now() + linger);
-            let is_last = matches!(event, Event::End(_));
-            names += match &event {
-                Event::Change(Change::Item(item)) => item.path.len() + item.link.len(),
-                Event::Change(
-                    Change::Notice(text) | Change::Warning(text) | Change::Error(text),
-                )
-                | Event::Failed(_, text) => text.len(),
-                _ => 0,
-            };
-            answer.push(event);
-            if is_last || names > MAX_NAMES || answer.len() == MAX_EVENTS {
-                break;
-            }
-        }
+        }));
     }
-    answer.clone()
+
+    for dir in options.link_dest.iter_mut().chain(&mut options.backup_dir) {
+        *dir = expand_home(dir)?;
+    }
+    let [path] = &expand(&destination)?[..] else {
+        return Err(Error::new(
+            ExitCode::SELECTION,
+            format!("{} matches several destinations: name one", destination.display()),
+        ));
+    };
+    ReceivingEnd::new(&options, &sources, path.as_ref(), events).map(HostRole::Receiver)
+}
+
+async fn send(sender: SendingEnd, node: FileNode, to: SocketAddr) {
+    let events = Arc::clone(&sender.events);
+    let sent = sender.run(&node, to).await;
+    end(node, events, sent.bytes).await;
+}
+
+async fn end(node: FileNode, events: EventCallback, sent: u64) {
+    node.executor().blocking(move || events(Event::End(sent))).await;
 }
 
 /// Expands a leading `~` or `~USER` in the value of an option.

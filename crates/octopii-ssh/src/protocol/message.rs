@@ -194,10 +194,12 @@ pub(crate) struct Started {
     pub(crate) addr: SocketAddr,
     /// Whether the ssh connection has arrived at this IP address. If not, it is a loopback address.
     pub(crate) is_known: bool,
-    /// Path with which the command fetches or lists what is shared, or the answer to a job.
+    /// Path with which the command fetches or lists what is shared.
     pub(crate) shared: String,
     /// The same for as many of the further paths as the host shares, in their order.
     pub(crate) more: Vec<String>,
+    /// The answer to the job. Like the job, it belongs to a crate above this one.
+    pub(crate) answer: Vec<u8>,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]

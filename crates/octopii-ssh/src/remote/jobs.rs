@@ -20,7 +20,7 @@ pub trait JobHandler {
         job: &[u8],
         builder: FileNodeBuilder,
         node: Arc<OnceLock<FileNode>>,
-    ) -> (FileNodeBuilder, String);
+    ) -> io::Result<(FileNodeBuilder, Vec<u8>)>;
 
     /// Decodes the job of `Task::Release`.
     fn after_switch(&self, job: &[u8]) -> io::Result<AfterSwitch>;

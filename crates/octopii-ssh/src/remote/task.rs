@@ -37,7 +37,7 @@ struct PreparedTask<'a> {
     /// Set when the node runs.
     node: Arc<OnceLock<FileNode>>,
     /// The answer to the job of [`Task::Rsync`].
-    answer: OnceLock<String>,
+    answer: OnceLock<Vec<u8>>,
 }
 
 /// Returns the running node, and the answer to the request.
@@ -101,12 +101,13 @@ pub(super) async fn start(
     }
     prepared.node.get_or_init(|| local.node().clone());
 
-    let mut answers = prepared.shares.fetched.into_iter().chain(prepared.answer.into_inner());
+    let mut answers = prepared.shares.fetched.into_iter();
     let started = Started {
         addr: local.node().local_addr(),
         is_known: login_ip.is_some(),
         shared: answers.next().unwrap_or_default(),
         more: answers.collect(),
+        answer: prepared.answer.into_inner().unwrap_or_default(),
     };
     Ok((local, started))
 }
@@ -127,7 +128,8 @@ impl PreparedTask<'_> {
                 Ok(self.shares.install(builder, *client, archive, copied.selected()))
             }
             Task::Rsync => {
-                let (builder, answer) = self.jobs.serve_rsync(job, builder, node);
+                let (builder, answer) =
+                    self.jobs.serve_rsync(job, builder, node).map_err(Error::failed)?;
                 self.answer.get_or_init(|| answer);
                 Ok(builder)
             }

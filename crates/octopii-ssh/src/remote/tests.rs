@@ -28,7 +28,7 @@ impl JobHandler for NoJobs {
         _: &[u8],
         _: FileNodeBuilder,
         _: Arc<OnceLock<FileNode>>,
-    ) -> (FileNodeBuilder, String) {
+    ) -> io::Result<(FileNodeBuilder, Vec<u8>)> {
         unreachable!()
     }
 

@@ -239,11 +239,15 @@ impl HostSupervisor {
             settings: &settings,
             answer_time,
         };
+        let mut state = self.state.subscribe();
         let serving = async {
             tokio::select! {
                 ended = moving => ended.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()),
                 never = self.watch_silence(latest.clone()) => match never {},
                 Err(error) = path.run(SshPinger::new(&pipe, latest)) => error,
+                _ = state.wait_for(|state| state.is_abandoned) => {
+                    io::Error::other("the connection for the data has broken")
+                }
             }
         };
 
@@ -255,7 +259,10 @@ impl HostSupervisor {
         if let Some(error) = &error
             && self.addr().is_some()
         {
-            self.state.send_modify(|state| state.loss = Some(Error::lost(error)));
+            self.state.send_modify(|state| {
+                state.loss = Some(Error::lost(error));
+                state.is_abandoned = false;
+            });
         }
 
         let exit = OptionFuture::from(process.map(LoginProcess::end)).await;

@@ -37,6 +37,8 @@ pub(crate) struct HostState {
     pub(crate) failed_logins_in_a_row: u32,
     /// Whether a caller waits for the next login.
     pub(crate) is_wanted: bool,
+    /// Whether the job cannot use the current remote side any more.
+    pub(crate) is_abandoned: bool,
     /// Whether no further login is possible.
     pub(crate) has_ended: bool,
 }
@@ -47,6 +49,7 @@ pub(crate) struct ReachedHost {
     /// Paths with which the node fetches or lists what the host shares: the first of the requested
     /// ones, at least one.
     pub(crate) shared: Vec<String>,
+    pub(crate) answer: Vec<u8>,
 }
 
 impl RemoteHost {
@@ -67,6 +70,13 @@ impl RemoteHost {
     /// Returns the address under which the node knows the host, once it has reached it.
     pub fn addr(&self) -> Option<SocketAddr> {
         self.state.borrow().reached.as_ref().map(|reached| reached.addr)
+    }
+
+    /// Returns the latest answer of the host to its job. It is empty until the node has reached the
+    /// host.
+    pub fn answer(&self) -> Vec<u8> {
+        let state = self.state.borrow();
+        state.reached.as_ref().map(|reached| reached.answer.clone()).unwrap_or_default()
     }
 
     /// Waits for the result of the first login, and returns the address.
@@ -93,6 +103,14 @@ impl RemoteHost {
     /// Returns the number of remote sides that the node has reached.
     pub fn logins(&self) -> u64 {
         self.state.borrow().logins
+    }
+
+    /// Ends the login with this [number](Self::logins), unless it is lost already. For a job that
+    /// can continue only with a new remote side.
+    pub async fn abandon(&self, login: u64) {
+        let is_alive = |state: &HostState| state.logins == login && state.loss.is_none();
+        self.state.send_modify(|state| state.is_abandoned |= is_alive(state));
+        self.until(|state| !is_alive(state) || state.has_ended).await;
     }
 
     /// Makes one login if the host is lost, and returns whether it is connected. Concurrent calls
@@ -150,7 +168,19 @@ impl Reconnect for LoginsOnDemand {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
+
+    #[test]
+    fn only_the_current_login_is_abandoned() {
+        let host = RemoteHost::new(HostPath::parse("web1:".as_ref()).unwrap().unwrap(), 3);
+        host.state.send_modify(|state| state.logins = 2);
+        assert!(host.abandon(1).now_or_never().is_some());
+        assert!(!host.state.borrow().is_abandoned);
+        assert!(host.abandon(2).now_or_never().is_none());
+        assert!(host.state.borrow().is_abandoned);
+    }
 
     #[test]
     fn loss_is_final_only_after_all_retries() {

@@ -258,7 +258,7 @@ impl PathSelector<'_> {
             if state.reached.is_none() || state.loss.is_some() {
                 state.logins += 1;
             }
-            state.reached = Some(ReachedHost { addr, shared });
+            state.reached = Some(ReachedHost { addr, shared, answer: self.started.answer.clone() });
             state.loss = None;
             state.is_silent = false;
             state.failed_logins_in_a_row = 0;

@@ -275,7 +275,7 @@ impl JobHandler for HostJobs {
         _: &[u8],
         _: FileNodeBuilder,
         _: Arc<OnceLock<FileNode>>,
-    ) -> (FileNodeBuilder, String) {
+    ) -> io::Result<(FileNodeBuilder, Vec<u8>)> {
         unreachable!("no job is that of rsync")
     }
 
