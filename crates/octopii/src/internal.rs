@@ -2,23 +2,18 @@
 //! version.
 
 pub use octopii_files::internal::{
-    Download, ECHO, RefusingPolicy, client_bind_address, has_ipv6, replace_tilde,
-    sweep_after_success, transfer_options, xdg_dir,
+    Download, ECHO, RefusingPolicy, client_bind_address, has_ipv6, sweep_after_success,
+    transfer_options,
 };
 pub use octopii_raft::internal::releases::check_name;
 pub use octopii_raft::internal::{BackupMark, Survey};
 pub use octopii_rpc::internal::{Cause, LocalCall, METHODS, describe};
-pub use octopii_sha256::internal::HashCache;
-pub use octopii_transfer::internal::{
-    BUNDLE, Bundle, CopyLinks, MissingDisks, Precedence, Reconnect, ViewError, WORTH_A_CHAIN,
-    WORTH_A_CHUNK, is_own_name, is_unsafe_link, rules,
-};
+pub use octopii_transfer::internal::CopyLinks;
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{
-    ARRIVAL_PERIOD, Backoff, BulkRoute, BulkTotals, DatagramPath, DescriptorPermit, Expiry,
-    LinkLoad, MemoryLink, ProbeSize, ProbeToken, RequestQueue, SentTotals, Tunnels, UdpProbe,
-    check_server_renewal, expiry_of, expiry_of_chain, keeps_arriving, normalize_pem, pipe,
-    renewal_of, split_revocations, time_on_slow_link,
+    ARRIVAL_PERIOD, BulkRoute, BulkTotals, DescriptorPermit, Expiry, LinkLoad, RequestQueue,
+    check_server_renewal, expiry_of, expiry_of_chain, keeps_arriving, normalize_pem, renewal_of,
+    split_revocations,
 };
 pub use octopii_vfs::FileKind;
 pub use octopii_vfs::internal::{

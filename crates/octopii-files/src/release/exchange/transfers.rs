@@ -64,7 +64,7 @@ pub struct VersionReceivePermit {
     pub root: PathBuf,
     /// Earlier versions, whose unchanged files the new one can share.
     pub link_dest: Vec<PathBuf>,
-    /// See [`VersionRepository::known_digests`].
+    /// See `VersionRepository::known_digests`.
     pub known_digests: Arc<BTreeMap<(u64, u64), Digest>>,
     /// Maximum size of the new files.
     pub room: u64,

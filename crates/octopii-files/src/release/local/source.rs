@@ -28,7 +28,7 @@ use super::site::MARKER;
 const MAX_LARGEST: usize = 1 << 15;
 
 /// A directory without its excluded entries, or a file as the only entry of one. The digest and the
-/// upload both read this view, so they agree on the entries and on their [modes](super::access).
+/// upload both read this view, so they agree on the entries and on their modes.
 #[derive(Debug, Clone)]
 pub struct ReleaseSource {
     dir: DirHandle,
