@@ -109,13 +109,14 @@ pub(crate) fn typed_path(vfs: &dyn Vfs, path: &Path) -> PathBuf {
 fn installation(vfs: &dyn Vfs, dir: &Path) -> io::Result<OriginHash> {
     let path = dir.join(INSTALLATION);
     let read = || read_file(vfs, &path, 1024).map(|id| origin_mark(&id));
+    // The temporary file has the id of the process in its name, so only one thread can create it.
+    // The others then find it, and need no sync.
+    static CREATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _held = CREATING.lock();
     match read() {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
         other => return other,
     }
-    // The temporary file has the id of the process in its name, so only one thread can create it.
-    static CREATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
-    let _held = CREATING.lock();
     create_dir_all_durable(vfs, dir)?;
     match create_file_durable(vfs, &path, &rand::random::<OriginHash>()) {
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => Err(e),

@@ -269,7 +269,7 @@ impl SharedSync {
     /// `own` sync. Blocks.
     pub(crate) fn sync(&self, own: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let synced = self.take_part();
-        // A round syncs through a newer handle if this one has failed, and the other way round.
+        // After a failure, later transfers get a new handle, so the round can have used another.
         for file_system in synced.iter().chain([&self.file_system]) {
             if let Some(kind) = file_system.failure.get() {
                 return Err((*kind).into());

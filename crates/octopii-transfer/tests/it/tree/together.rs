@@ -146,7 +146,7 @@ impl Stored {
     }
 }
 
-/// One new directory takes nine syncs by itself. Together, they take six in all, unless a busy
+/// One new directory takes nine syncs by itself. All together take about as many, unless a busy
 /// machine splits the rounds.
 #[tokio::test(flavor = "multi_thread")]
 async fn directories_share_their_syncs() {
