@@ -14,8 +14,8 @@ use futures_util::future::join_all;
 use octopii::network::ConnectError;
 use octopii::transfer::{Pairing, TransferPlan};
 use octopii::{Address, NodeId};
+use octopii_copy::internal::lost_host;
 use octopii_files::internal::FileNode;
-use octopii_send::internal::lost_host;
 use octopii_ssh::internal::{PeerName, STOPPED_AT_START, Session, SessionPlan, StopSignal};
 
 pub(crate) use self::stream::StreamProducer;

@@ -26,7 +26,7 @@ use data_encoding::HEXLOWER;
 use octopii::identity::Rights;
 use octopii::rpc::Metadata;
 use octopii::transfer::{display_path, display_text};
-use octopii_send::internal::{RelayedLine, UserScreen};
+use octopii_copy::internal::{RelayedLine, UserScreen};
 use octopii_ssh::internal::BlockingOutput;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};

@@ -15,7 +15,7 @@ use octopii::transfer::{
     FailureCode, Fetch, FetchError, FetchEvent, Fetched, SharedKind, TransferPlan, decode_name,
     encode_name,
 };
-use octopii_send::internal::{check_entries, count_concurrent, has_arrived};
+use octopii_copy::internal::{check_entries, count_concurrent, has_arrived};
 use octopii_ssh::internal::{PeerName, Session, StopSignal};
 use serde_json::json;
 use tokio::io::stdout;

@@ -1,4 +1,4 @@
-//! `octopii send`. The crate `octopii-send` runs the plan, and these modules print its events.
+//! `octopii send`. The crate `octopii-copy` runs the plan, and these modules print its events.
 
 pub(crate) mod from;
 mod paired;
@@ -7,7 +7,7 @@ mod release;
 mod summary;
 
 use futures_util::FutureExt;
-use octopii_send::internal::{Destinations, JobError, SendJob, SourceHostResumption};
+use octopii_copy::internal::{Destinations, JobError, SendJob, SourceHostResumption};
 use octopii_ssh::internal::StopSignal;
 
 use self::printer::EventPrinter;

@@ -11,8 +11,8 @@ use octopii::transfer::{
     TransferPlan, TreeReport, Warning, WarningKind, display_path,
 };
 use octopii::{Receipt, TransferError};
+use octopii_copy::internal::{ByteCounts, is_skipped};
 use octopii_files::internal::FileNode;
-use octopii_send::internal::{ByteCounts, is_skipped};
 use octopii_ssh::internal::PeerName;
 use serde_json::{Value, json};
 

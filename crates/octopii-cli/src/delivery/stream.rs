@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use octopii::transfer::Source;
-use octopii_send::internal::StreamSource;
+use octopii_copy::internal::StreamSource;
 use octopii_ssh::internal::command_with_inherited_signals;
 use octopii_ssh::internal::{ProcessTree, StopSignal, TICKET_VARIABLE};
 use rustix::fs::{FileType, fstat};

@@ -3,7 +3,7 @@
 
 use std::sync::OnceLock;
 
-use octopii_send::internal::{RelayedLine, UserScreen};
+use octopii_copy::internal::{RelayedLine, UserScreen};
 
 static RELAY: OnceLock<OutputRelay> = OnceLock::new();
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
-use octopii_send::internal::{RelayedLine, SourceHostReport};
+use octopii_copy::internal::{RelayedLine, SourceHostReport};
 use octopii_ssh::internal::write_value;
 use tokio::io::{DuplexStream, WriteHalf};
 use tokio::runtime::Handle;

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use octopii::internal::CopyLinks;
 use octopii::transfer::{AckLevel, TicketUse, TransferPlan};
-use octopii_send::internal::{ReleaseOptions, SendItem, SendItemKind, SendMode, SendPlan};
+use octopii_copy::internal::{ReleaseOptions, SendItem, SendItemKind, SendMode, SendPlan};
 use octopii_sha256::internal::HashCache;
 use octopii_ssh::internal::SessionPlan;
 use octopii_ssh::internal::paths::warn_of_followed_links;

@@ -5,7 +5,7 @@ mod source;
 use std::io;
 use std::path::Path;
 
-use octopii_send::internal::{DelegatedPlan, SendFromJob, SourceHost, SourcePlanner};
+use octopii_copy::internal::{DelegatedPlan, SendFromJob, SourceHost, SourcePlanner};
 use octopii_ssh::internal::{HostPath, LoginBroker, StopSignal};
 
 pub(crate) use self::source::serve;

@@ -8,7 +8,7 @@ use std::pin::pin;
 use futures_util::FutureExt;
 use octopii::transfer::{Exclude, FailureCode, Pairing, PairingError, TransferId};
 use octopii::{Peer, TransferError};
-use octopii_send::internal::{Event, ItemResult, SendItem, SendItemKind, SendJob, Summary};
+use octopii_copy::internal::{Event, ItemResult, SendItem, SendItemKind, SendJob, Summary};
 use octopii_ssh::internal::{Error, StopSignal};
 
 use crate::ticket;

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use octopii::transfer::{TransferPlan, display_path};
-use octopii_files::internal::FileNode;
-use octopii_send::internal::{
+use octopii_copy::internal::{
     Event, Observer, PeerAnswer, PeerOutcome, ProgressFn, ProgressView, RelayedLine, SendItem,
     TransferKind, TransferStart, WatchReport,
 };
+use octopii_files::internal::FileNode;
 use octopii_ssh::internal::PeerName;
 use serde_json::json;
 

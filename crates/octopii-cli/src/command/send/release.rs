@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use octopii_send::internal::{FailedRollout, ReleaseEvent};
+use octopii_copy::internal::{FailedRollout, ReleaseEvent};
 use serde_json::{Value, json};
 
 use crate::exit::{Failure, FailureKind, one_line};

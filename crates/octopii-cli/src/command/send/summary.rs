@@ -1,7 +1,7 @@
 //! Prints the summary of `octopii send`.
 
 use octopii::transfer::display_path;
-use octopii_send::internal::{DestinationResult, ItemResult, Summary};
+use octopii_copy::internal::{DestinationResult, ItemResult, Summary};
 use serde_json::{Value, json};
 
 use crate::delivery::printer::also;

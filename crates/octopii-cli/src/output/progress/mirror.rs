@@ -3,7 +3,7 @@
 //! The host keeps its bars without drawing them, and sends what they would show. Only the user's
 //! machine writes the terminal's control sequences.
 
-use octopii_send::internal::BarState;
+use octopii_copy::internal::BarState;
 use parking_lot::Mutex;
 
 use super::{Bar, ProgressBars, describe_rate};

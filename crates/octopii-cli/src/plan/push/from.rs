@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use octopii::transfer::{Depth, Exclude, display_path};
-use octopii_send::internal::{DelegatedPlan, SendItem, SendItemKind};
+use octopii_copy::internal::{DelegatedPlan, SendItem, SendItemKind};
 use octopii_sha256::internal::HashCache;
 use octopii_ssh::internal::{HostPath, Permit, Permits, SessionPlan, Task};
 

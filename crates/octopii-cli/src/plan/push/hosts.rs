@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use octopii::transfer::{decode_name, display_path};
-use octopii_send::internal::{SendItem, SendItemKind};
+use octopii_copy::internal::{SendItem, SendItemKind};
 use octopii_ssh::internal::paths::SuspectPattern;
 use octopii_ssh::internal::{HostPath, LONGEST_OUTAGE, ReceivePermissions, SessionPlan, Task};
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use octopii::transfer::{
     Depth, Exclude, TransferPlan, check_file_name, decode_name, display_path, encode_name,
 };
-use octopii_send::internal::{SendItem, SendItemKind};
+use octopii_copy::internal::{SendItem, SendItemKind};
 use serde_json::json;
 
 use crate::args::SendArgs;

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use octopii::transfer::{Exclude, display_path};
-use octopii_send::internal::SendItemKind;
+use octopii_copy::internal::SendItemKind;
 use octopii_ssh::internal::paths::{LinkPolicy, WILDCARDS, expand_home};
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@ use std::io;
 use clap::Parser;
 use futures_util::FutureExt;
 use octopii::OctopiiRuntime;
-use octopii_send::internal::{
+use octopii_copy::internal::{
     SendRequest, SourceHostInstruction, SourceHostReport, SourceHostResumption, WireFailure,
 };
 use octopii_ssh::internal::paths::{LinkPolicy, expand_home};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use octopii::release::Batch;
 use octopii::transfer::{Existing, TransferPlan};
-use octopii_send::internal::{
+use octopii_copy::internal::{
     Destinations, ReleaseOptions, SendItem, SendItemKind, SendJob, SendMode, SendPlan,
     SourceHostResumption, check_entries,
 };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii::transfer::TransferPlan;
-use octopii_send::internal::{
+use octopii_copy::internal::{
     DestinationResult, Event, Observer, ProgressFn, ProgressView, ReleaseEvent, TransferStart,
 };
 use octopii_ssh::internal::{self as ssh, EventCallback};

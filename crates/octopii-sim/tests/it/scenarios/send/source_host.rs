@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use futures_util::FutureExt;
 use octopii::transfer::TransferPlan;
-use octopii_send::internal::{
+use octopii_copy::internal::{
     DelegatedPlan, Destinations, SendFromJob, SendItem, SendJob, SendMode, SendPlan, SourceHost,
     SourceHostInstruction, SourceHostReport, SourceHostResumption, SourcePlanner, UserScreen,
     WireFailure,
