@@ -37,7 +37,7 @@ use crate::command::{
 use crate::context::CommandContext;
 use crate::exit::{Failure, FailureKind};
 use crate::output::{Output, log};
-use crate::plan::Plan;
+use crate::plan::{FetchPlan, SendPlan};
 use crate::process::{huge_pages, orphans};
 
 /// Returns the number of worker threads. With one thread, the tasks of consensus pass their
@@ -208,13 +208,13 @@ fn dispatch(cx: &mut CommandContext, command: Command) -> LocalBoxFuture<'_, Res
         Command::Send(args) => match args.from.clone() {
             Some(host) => Box::pin(send::from::run(output, host, args)),
             None => Box::pin(async move {
-                send::run(cx, Plan::send(args, output).map_err(with_suggestion)?).await
+                send::run(cx, SendPlan::new(args, output).map_err(with_suggestion)?).await
             }),
         },
         Command::Recv(args) => Box::pin(recv::run(cx, args)),
-        Command::Get(args) => {
-            Box::pin(async move { get::run(cx, Plan::get(args).map_err(with_suggestion)?).await })
-        }
+        Command::Get(args) => Box::pin(async move {
+            get::run(cx, FetchPlan::new(&args, output).map_err(with_suggestion)?).await
+        }),
         Command::Share(args) => Box::pin(share::run(cx, args)),
         Command::Ls(args) => Box::pin(ls::run(cx, args)),
         Command::Kv(args) => Box::pin(kv::run(cx, args)),

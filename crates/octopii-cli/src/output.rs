@@ -4,8 +4,6 @@ pub(crate) mod command_line;
 pub(crate) mod log;
 mod path_line;
 pub(crate) mod progress;
-pub(crate) mod relay;
-pub(crate) mod report_queue;
 mod screen;
 pub(crate) mod ssh;
 pub(crate) mod warnings;
@@ -26,9 +24,9 @@ use data_encoding::HEXLOWER;
 use octopii::identity::Rights;
 use octopii::rpc::Metadata;
 use octopii::transfer::{display_path, display_text};
-use octopii_copy::internal::{RelayedLine, UserScreen};
 use octopii_ssh::internal::BlockingOutput;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::exit::Failure;
@@ -112,13 +110,23 @@ impl Output {
 
     /// Returns whether to show progress bars: only for text output on a terminal.
     pub(crate) fn interactive(self) -> bool {
-        !self.json && !self.is_quiet && user_screen().is_terminal
+        !self.json && !self.is_quiet && *IS_TERMINAL
+    }
+
+    /// Returns whether transfers show their progress, as bars or as events.
+    pub(crate) fn shows_progress(self) -> bool {
+        self.interactive() || self.has_progress_events
     }
 
     /// Prints a result as a line of text or as a JSON object. Escapes control characters, which can
     /// come from a peer.
     pub(crate) fn result(self, line: impl Display, value: &Value) {
         self.print(self.rendered(line, value));
+    }
+
+    /// Like [`result`](Self::result), for a value that is serialized only for JSON.
+    pub(crate) fn serialized(self, line: impl Display, value: &impl Serialize) {
+        self.result(line, &if self.json { json!(value) } else { Value::Null });
     }
 
     fn rendered(self, line: impl Display, value: &Value) -> String {
@@ -169,9 +177,6 @@ impl Output {
 
     /// Returns whether a short line can be printed without a wait for its reader.
     pub(crate) fn has_room(self) -> bool {
-        if let Some(relay) = relay::get() {
-            return relay.sink.has_room();
-        }
         let stdout = io::stdout();
         let mut streams = [PollFd::new(&stdout, PollFlags::OUT)];
         self.is_aside || poll(&mut streams, Some(&Timespec::default())) != Ok(0)
@@ -203,12 +208,8 @@ impl Output {
 
     /// Names one of several failures on standard error. With `--json`, the results name them.
     pub(crate) fn name_failure(self, failure: impl Display) {
-        if self.json {
-            return;
-        }
-        match relay::get() {
-            Some(relay) => relay.sink.print(RelayedLine::Failure(failure.to_string())),
-            None => STDERR.line(display_text(format!("octopii: failed: {failure}"))),
+        if !self.json {
+            STDERR.line(display_text(format!("octopii: failed: {failure}")));
         }
     }
 
@@ -222,7 +223,7 @@ impl Output {
 
     /// Returns whether results are text, and go to another place than errors.
     pub(crate) fn has_separate_errors(self) -> bool {
-        !self.json && !self.is_aside && !user_screen().is_one_stream
+        !self.json && !self.is_aside && !*IS_ONE_STREAM
     }
 
     fn notice(self, line: String, value: &Value) {
@@ -239,24 +240,8 @@ impl Output {
             Self { is_quiet: true, .. } => {}
             Self { is_aside: true, .. } => STDERR.line(line),
             Self { is_service: true, .. } => STDOUT.line(line),
-            _ => match relay::get() {
-                Some(relay) => relay.sink.print(RelayedLine::Result(line.to_string())),
-                None => write(format!("{line}\n").as_bytes()),
-            },
+            _ => write(format!("{line}\n").as_bytes()),
         }
-    }
-
-    /// Prints a result that a source host has rendered. It is escaped like the text of any peer.
-    pub(crate) fn repeat(self, line: &str) {
-        self.quiet(false).print(if self.json { escape_json(line) } else { escape_lines(line) });
-    }
-}
-
-/// Returns where the user reads the output of this process.
-pub(crate) fn user_screen() -> UserScreen {
-    match relay::get() {
-        Some(relay) => relay.screen,
-        None => UserScreen { is_terminal: *IS_TERMINAL, is_one_stream: *IS_ONE_STREAM },
     }
 }
 

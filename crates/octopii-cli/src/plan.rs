@@ -1,11 +1,12 @@
 //! What the flags of `send` and `get` mean.
 //!
-//! A command resolves its arguments once, into a [`Plan`]. That finds the usage errors and checks
-//! the local files, but uses no network. The code that runs a plan never sees the arguments.
+//! A command resolves its arguments once, into a [`SendPlan`] or a [`FetchPlan`]. That finds the
+//! usage errors and checks the local files, but uses no network. The code that runs a plan never sees the arguments.
 //!
 //! A new option is a field of `TransferArgs` and a line of this module. The library's
 //! `TransferPlan` carries it on every route. Only an option that needs the consent of an ssh host
-//! is also part of the host's task.
+//! is also part of the host's task. One that a source host acts on needs a row in
+//! `source_host/message.rs` of `octopii-copy`.
 
 mod list;
 pub(crate) mod mistakes;
@@ -22,47 +23,24 @@ use std::path::Path;
 
 use octopii::transfer::{Exclude, PairingOptions, Ticket, TicketUse, TransferPlan};
 use octopii::{Address, NodeId};
+use octopii_copy::internal::Reporting;
 use octopii_ssh::internal::paths::LinkPolicy;
 use octopii_ssh::internal::{
     HostPath, LaunchMethod, LoginTimeout, SILENCE, SessionPlan, Task, Transport, this_machine,
 };
 
-pub(crate) use self::patterns::{DirectoryEntries, MAX_READ, local_entries};
-pub(crate) use self::pull::{PullContent, listing};
-pub(crate) use self::push::from::{RemoteSources, carried_options};
-pub(crate) use self::push::{PushContent, sources};
+pub(crate) use self::pull::{FetchGroup, FetchPlan, listing};
+pub(crate) use self::push::SendPlan;
+pub(crate) use self::push::from::{RemoteSources, complete_on_source_host};
 use crate::args::{IdentityArgs, PatternArg, SshArgs, TicketArgs, TransferArgs};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
-use crate::output::CommandLine;
 use crate::output::log::ADVICE;
+use crate::output::{CommandLine, Output};
 use crate::ticket::PairingPlan;
 
 const LISTENS_ON_TCP: &str = "--tcp is for the side that listens: leave it out, because this side \
     falls back to TCP automatically. To force TCP, use --transport tcp";
-
-/// A [`PushContent`] or a [`PullContent`], with the way to its peers and its options.
-pub(crate) struct Plan<C> {
-    pub(crate) content: C,
-    pub(crate) route: Route,
-    pub(crate) options: TransferPlan,
-    /// Whether to transfer every change, until the user stops the command.
-    pub(crate) is_watch: bool,
-    /// Whether to print the entries of a directory.
-    pub(crate) lists_entries: bool,
-}
-
-impl<C> Plan<C> {
-    fn new(content: C, route: Route, options: TransferPlan, args: &TransferArgs) -> Self {
-        Self {
-            content,
-            route,
-            options,
-            is_watch: args.watch,
-            lists_entries: args.verbose > 0 || args.dry_run,
-        }
-    }
-}
 
 /// Returns the patterns for the entries of a source. A file has none.
 pub(crate) fn excluded_inside(
@@ -84,7 +62,7 @@ fn options(args: &TransferArgs, mut options: TransferPlan) -> TransferPlan {
     options.set_dry_run(args.dry_run);
     options.set_link_dest(args.link_dest.clone());
     options.set_links(!args.no_links).set_explicit_links(args.links);
-    options.set_source_modes(args.perms);
+    options.set_source_modes(args.perms || args.exit_code);
     options.set_max_delete(args.max_delete);
     options.set_rate_limit(args.limit_rate);
     options.set_resume(!args.no_resume);
@@ -94,6 +72,14 @@ fn options(args: &TransferArgs, mut options: TransferPlan) -> TransferPlan {
     options.set_allow_changing(args.allow_changing);
     options.set_timeout(args.timeout.filter(|limit| !limit.is_zero()));
     options
+}
+
+fn reporting(args: &TransferArgs, output: Output) -> Reporting {
+    Reporting {
+        entries: args.verbose > 0 || args.dry_run,
+        progress: output.shows_progress(),
+        differences: args.exit_code,
+    }
 }
 
 fn to_peers(peers: Vec<Address>, args: &IdentityArgs, id: Option<NodeId>) -> Route {
@@ -117,7 +103,7 @@ fn over_ssh(
         paths,
         task,
         file: None,
-        more: Vec::new(),
+        shared: Vec::new(),
         links: args.followed.policy(),
         suspects: Vec::new(),
         job: Vec::new(),

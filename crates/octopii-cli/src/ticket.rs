@@ -12,6 +12,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use octopii::internal::PairingSetup;
 use octopii::internal::{decode_text, describe_content};
 use octopii::network::Transport;
 use octopii::transfer::{Pairing, PairingError, PairingOptions, Ticket, TicketError, TicketUse};
@@ -177,7 +178,11 @@ impl PairingPlan {
     }
 
     /// Connects to the issuer of the ticket. Without a ticket, issues and prints one.
-    pub(crate) async fn pair(&self, cx: &mut CommandContext) -> Result<Pairing, Failure> {
+    pub(crate) async fn pair(
+        &self,
+        cx: &mut CommandContext,
+        takes_any_order: bool,
+    ) -> Result<Pairing, Failure> {
         let runtime = &cx.runtime;
         let advertised = match &self.advertise {
             Some(address) => resolve(address).await?,
@@ -192,14 +197,11 @@ impl PairingPlan {
             endpoint: cx.endpoint.clone(),
             ..self.options.clone()
         };
+        let setup = PairingSetup { vfs: cx.links.vfs(), takes_any_order };
         let pairing = match &self.ticket {
-            Some(ticket) => {
-                Pairing::join_on(runtime, ticket, options, cx.links.vfs()).boxed_local()
-            }
-            None => {
-                Pairing::issue_for(self.lifetime, runtime, self.permits, options, cx.links.vfs())
-                    .boxed_local()
-            }
+            Some(ticket) => Pairing::join_on(runtime, ticket, options, setup).boxed_local(),
+            None => Pairing::issue_for(self.lifetime, runtime, self.permits, options, setup)
+                .boxed_local(),
         };
         let pairing = pairing.await.map_err(failure)?;
         pairing.node().transfer_service().defer_sweeps();

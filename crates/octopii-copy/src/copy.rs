@@ -1,48 +1,55 @@
-//! Sends all items to all destinations. Each destination works through them at its own pace.
+//! Copies all items with all peers. Each peer works through them at its own pace.
 
-mod batch;
-mod bundle;
-mod ledger;
+pub(crate) mod ledger;
 mod locks;
 mod outcome_queue;
+mod together;
 mod versions;
+mod window;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::SocketAddr;
-use std::path::Path;
 use std::pin::pin;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use octopii_ssh::internal::{Error, ErrorKind, PeerName, STOPPED_AT_START, StopSignal};
-use octopii_transfer::internal::{WORTH_A_CHAIN, WORTH_A_CHUNK};
+use octopii_ssh::internal::{Error, ErrorKind, STOPPED_AT_START, StopSignal};
+use octopii_transfer::internal::WORTH_A_CHAIN;
 use octopii_transfer::{TransferError, display_path};
 use octopii_transport::ConnectError;
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
-use self::bundle::SmallFileBundler;
 use self::ledger::OutcomeLedger;
-use self::locks::{OwnLocks, is_locked_out};
+use self::locks::OwnLocks;
 use self::outcome_queue::{OutcomeQueue, OutputPosition};
-use crate::destination::groups::DestinationGrouper;
-use crate::destination::{Destination, Destinations, describe_absent};
+pub(crate) use self::together::IN_ORDER;
+use self::together::Lane;
 use crate::event::{Event, TransferKind};
-use crate::item::ItemReceivers;
-use crate::job::SendJob;
-use crate::outcome::{PeerAnswer, PeerOutcome};
-use crate::plan::SendItemKind;
-use crate::source_host::resumption::SourceHostResumption;
+use crate::job::CopyJob;
+use crate::outcome::summary::Summary;
+use crate::outcome::{Cause, Outcome};
+use crate::peer::groups::DestinationGrouper;
+use crate::peer::{Peer, Peers, describe_absent};
+use crate::plan::{Item, ItemKind};
+use crate::report::Reached;
+use crate::{pull, push};
 
-/// A destination that shares the transfer of an item.
+/// The end of the error of a `send` with several items.
+pub(crate) const NOT_EVERYWHERE: &str = "did not reach all peers";
+
+/// Time for a transfer to report its result after its node has shut down.
+const LAST_RESULT: Duration = Duration::from_millis(250);
+
+/// A peer that shares the transfer of an item.
 struct GroupMember {
     at: usize,
-    peer: (PeerName, SocketAddr),
-    /// Gets the outcome if the destination is locked out, and is dropped after any other one.
-    locked_out: oneshot::Sender<PeerOutcome>,
+    peer: Reached,
+    /// Gets the outcome if the peer is locked out, and is dropped after any other one.
+    locked_out: oneshot::Sender<Outcome>,
 }
 
 /// A shared transfer that is due.
@@ -51,67 +58,107 @@ struct TransferGroup {
     members: Vec<GroupMember>,
 }
 
-struct SendScheduler<'a> {
-    job: SendJob<'a>,
-    destinations: Vec<Destination>,
+/// Decides which items travel when, and with which peers.
+pub(crate) struct Scheduler<'a> {
+    job: CopyJob<'a>,
+    peers: Vec<Peer>,
+    /// Number of peers with which the command works at the same time, also in other jobs.
+    pub(crate) rivals: usize,
+    /// Whether the peers are nodes without other senders, as with a ticket.
+    pub(crate) has_peer_alone: bool,
+    /// Further peers that can have the content of a digest.
+    pub(crate) others: Vec<Peer>,
+    /// Gets each outcome as it is counted.
+    pub(crate) on_counted: &'a dyn Fn(usize, &Outcome),
+    pub(crate) ledger: RefCell<OutcomeLedger<'a>>,
     grouper: DestinationGrouper<GroupMember>,
     locks: OwnLocks,
-    /// Holds at most one group for each destination.
+    /// Holds at most one group for each peer.
     due: mpsc::UnboundedSender<TransferGroup>,
-    ledger: RefCell<OutcomeLedger<'a>>,
-    /// Outcomes by destination and item. Each waits for those of the items before it.
-    uncounted: RefCell<BTreeMap<(usize, usize), PeerOutcome>>,
-    unreported: RefCell<OutcomeQueue<PeerOutcome>>,
+    groups: Cell<Option<mpsc::UnboundedReceiver<TransferGroup>>>,
+    /// Outcomes by peer and item. Each waits for those of the items before it.
+    uncounted: RefCell<BTreeMap<(usize, usize), Outcome>>,
+    unreported: RefCell<OutcomeQueue<Outcome>>,
     recorded: Notify,
+    is_stopping: Cell<bool>,
 }
 
-/// Sends the items, and reports each result as it arrives.
-pub(crate) async fn run(
-    job: SendJob<'_>,
-    to: Destinations<'_>,
+/// Sends the items that follow the `earlier` outcomes of each peer.
+pub(crate) async fn send(
+    job: CopyJob<'_>,
+    to: Peers<'_>,
+    earlier: Vec<Vec<Outcome>>,
     stop: &mut StopSignal,
-    resumption: SourceHostResumption<'_>,
 ) -> Result<(), Error> {
-    let destinations = to.to_vec();
-    let all = destinations.len();
-    let labels = destinations.iter().map(Destination::label).collect();
-    let (due, groups) = mpsc::unbounded_channel();
-    let scheduler = SendScheduler {
-        job,
-        destinations,
-        grouper: DestinationGrouper::new(all),
-        locks: OwnLocks::default(),
-        due,
-        ledger: RefCell::new(OutcomeLedger::new(job, labels, resumption)),
-        uncounted: RefCell::default(),
-        unreported: RefCell::new(OutcomeQueue::new()),
-        recorded: Notify::new(),
-    };
+    let scheduler = Scheduler::new(job, to.to_vec());
+    scheduler.ledger.borrow_mut().replay(&earlier);
+    let summary = scheduler.run_until(stop).await?;
 
-    let working = async {
-        scheduler.run(groups).await;
-        scheduler.check_versions().await;
-    };
-    if stop.guard_transfer(job.node, "", pin!(working)).await.is_err() {
-        return scheduler.conclude_stopped();
-    }
-
-    let absent = scheduler.ledger.borrow().absent();
+    let all = scheduler.peers.len();
+    let absent = all - summary.peers;
     if let Some(session) = to.session()
         && absent == all
     {
         return session.first_logins().await;
     }
-    scheduler.ledger.borrow().conclude()?;
-    if all - absent < job.plan.options.quorum().unwrap_or(all) {
+    job.emit(Event::Summary(summary.clone()));
+    summary.check(NOT_EVERYWHERE)?;
+    if summary.peers < job.plan.options.quorum().unwrap_or(all) {
         return Err(Error::failed(describe_absent(absent, all)));
     }
-    Ok(())
+    summary.check_differences(job.plan.reporting)
 }
 
-impl SendScheduler<'_> {
-    async fn run(&self, groups: mpsc::UnboundedReceiver<TransferGroup>) {
-        let serving = join_all((0..self.destinations.len()).map(|at| self.serve(at).boxed_local()));
+impl<'a> Scheduler<'a> {
+    pub(crate) fn new(job: CopyJob<'a>, peers: Vec<Peer>) -> Self {
+        let names = peers.iter().map(|peer| peer.name().to_string()).collect();
+        let (due, groups) = mpsc::unbounded_channel();
+        Self {
+            job,
+            rivals: peers.len(),
+            has_peer_alone: false,
+            others: Vec::new(),
+            on_counted: &|_, _| {},
+            ledger: RefCell::new(OutcomeLedger::new(job.plan, names)),
+            grouper: DestinationGrouper::new(peers.len()),
+            peers,
+            locks: OwnLocks::default(),
+            due,
+            groups: Cell::new(Some(groups)),
+            uncounted: RefCell::default(),
+            unreported: RefCell::new(OutcomeQueue::new()),
+            recorded: Notify::new(),
+            is_stopping: Cell::new(false),
+        }
+    }
+
+    /// Copies the items, unless `stop` completes first. Fails if it does so before any login.
+    pub(crate) async fn run_until(&self, stop: &mut StopSignal) -> Result<Summary, Error> {
+        let mut running = pin!(self.run());
+        if stop.guard_transfer(self.job.node, "", running.as_mut()).await.is_ok() {
+            return Ok(self.ledger.borrow().summary());
+        }
+        if !self.peers.iter().any(Peer::is_reached) {
+            return Err(Error::new(ErrorKind::Stopped, STOPPED_AT_START));
+        }
+
+        // A transfer can have ended just before the signal.
+        self.is_stopping.set(true);
+        if timeout(LAST_RESULT, running).await.is_err() {
+            tracing::debug!("not all transfers have ended with their node");
+        }
+        for ((at, item), outcome) in self.uncounted.take() {
+            self.count(at, item, outcome);
+        }
+        self.report_before(None);
+        self.ledger.borrow_mut().stop(None);
+        Ok(self.ledger.borrow().summary())
+    }
+
+    /// Copies the items, and reports each outcome as it arrives. Call it once.
+    pub(crate) async fn run(&self) {
+        let groups = self.groups.take().expect("a scheduler runs once");
+        let serving = join_all((0..self.peers.len()).map(|at| self.serve(at).boxed_local()));
         let mut working = pin!(async {
             tokio::select! {
                 biased;
@@ -122,19 +169,24 @@ impl SendScheduler<'_> {
         });
         tokio::select! {
             biased;
-            () = &mut working => return,
-            () = self.until_quorum() => {}
+            () = &mut working => {}
+            () = self.until_quorum() => {
+                self.give_up_unfinished();
+                // Dropping a transfer first would cancel it, and the peer would remove its partial
+                // file.
+                self.job.node.shutdown().boxed_local().await;
+            }
         }
-
-        self.give_up_unfinished();
-        // Dropping a transfer first would cancel it, and the peer would remove its partial file.
-        self.job.node.shutdown().boxed_local().await;
+        self.report_in_order();
+        if !self.is_stopping.get() {
+            self.check_versions().await;
+        }
     }
 
     /// Lets each file fail that was rewritten between its transfers. Every peer has reported
     /// success, but they have different content.
     async fn check_versions(&self) {
-        let SendJob { node, plan, .. } = self.job;
+        let CopyJob { node, plan, .. } = self.job;
         let changed = self.ledger.borrow().changed_files();
         for (at, versions) in changed {
             let item = &plan.items[at];
@@ -152,7 +204,7 @@ impl SendScheduler<'_> {
                 display_path(&item.path)
             );
             if item.options.allow_changing() {
-                self.job.emit(Event::Warning(&message));
+                self.job.emit(Event::Warning(message));
             } else {
                 self.ledger.borrow_mut().fail(at, Error::failed(message));
             }
@@ -160,92 +212,80 @@ impl SendScheduler<'_> {
     }
 
     async fn serve(&self, at: usize) {
-        if let Destination::Host(host) = &self.destinations[at]
+        if let Peer::Host(host) = &self.peers[at]
             && host.first_login().await.is_err()
         {
             self.ledger.borrow_mut().mark_absent(at);
             self.report_in_order();
         } else {
-            self.send_items(at).await;
+            self.copy_items(at).await;
         }
         self.grouper.leave(at);
     }
 
-    async fn send_items(&self, at: usize) {
-        let SendJob { node, plan, .. } = self.job;
-        let destination = &self.destinations[at];
-        let mut takes_any_order = None;
-        let mut bundler = SmallFileBundler::new(matches!(destination, Destination::Host(_)));
-        loop {
+    async fn copy_items(&self, at: usize) {
+        let name = self.peers[at].name();
+        let lane = Lane::new(self, at);
+        while !self.is_stopping.get() {
             let next = self.ledger.borrow().next_item(at);
-            let Some(item) = plan.items.get(next) else { return };
+            let Some(item) = self.job.plan.items.get(next) else { return };
+            if let ItemKind::Unusable(error) = &item.kind {
+                self.record(at, next, Outcome::failed(item, &name, Cause::Unusable, error));
+                continue;
+            }
             if self.ledger.borrow().has_only_unreachable_left() {
-                let failure = Error::unreachable("not tried, because no peer answers");
-                self.record(at, next, PeerOutcome::without_transfer(PeerAnswer::NotTried(failure)));
+                let error = Error::unreachable("not tried, because no peer answers");
+                self.record(at, next, Outcome::failed(item, &name, Cause::NotTried, &error));
                 continue;
             }
 
-            let addr = match destination.resolve(node).await {
-                Ok(addr) => addr,
-                Err(error) => {
-                    let answer = PeerAnswer::failed(item, error.into());
-                    self.record(at, next, PeerOutcome::without_transfer(answer));
-                    continue;
+            match self.resolve(at).await {
+                Ok(peers) if self.others.is_empty() => lane.advance(next, &peers[0]).await,
+                Ok(peers) => {
+                    let record = |_, outcome| self.record(at, next, outcome);
+                    self.transfer(item, &peers, TransferKind::Item, &record).await;
                 }
-            };
-            let peer = (destination.label(), addr);
-
-            if let Some(items) = bundler.select(plan, next) {
-                for (item, receipt) in bundler.send(self.job, items, &peer).boxed_local().await {
-                    self.record(at, item, PeerOutcome::of_receipt(addr, receipt));
-                }
-                continue;
-            }
-
-            // A receiver that counts its files must get them one by one.
-            let mut batch = batch::select(plan, next);
-            if let Some((&(_, arrived), _)) =
-                self.uncounted.borrow().range((at, next)..(at, batch.end)).next()
-            {
-                batch.end = arrived;
-            }
-            if batch.len() > 1 && takes_any_order.is_none() {
-                takes_any_order = Some(node.takes_any_order(addr).await);
-            }
-            if batch.len() > 1 && takes_any_order == Some(true) {
-                let record = |item, outcome| self.record(at, item, outcome);
-                batch::send(self.job, batch, &peer, &record).await;
-            } else {
-                self.send_item(at, next, peer).await;
+                Err(error) => self.record(at, next, Outcome::of_error(item, &name, error.into())),
             }
         }
     }
 
-    /// Sends one item. Repeats a directory as long as its lock can end by itself.
-    async fn send_item(&self, at: usize, item: usize, peer: (PeerName, SocketAddr)) {
-        let destination = &self.destinations[at];
-        let has_limit = self.job.plan.items[item].options.max_delete().is_some();
+    /// Returns the addresses of a peer and of the `others`. Fails if none has one.
+    async fn resolve(&self, at: usize) -> Result<Vec<Reached>, ConnectError> {
+        let resolve = async |peer: &Peer| Ok((peer.name(), peer.resolve(self.job.node).await?));
+        let all = join_all([&self.peers[at]].into_iter().chain(&self.others).map(resolve)).await;
+        if all.iter().any(Result::is_ok) {
+            return Ok(all.into_iter().flatten().collect());
+        }
+        all.into_iter().collect()
+    }
+
+    /// Copies one item. Repeats a sent directory as long as its lock can end by itself.
+    async fn copy_alone(&self, at: usize, item: usize, peer: Reached) {
+        let other_end = &self.peers[at];
+        let source = &self.job.plan.items[item];
         let mut is_first_attempt = true;
         let mut orphans_end = Instant::now();
         loop {
-            let logins = destination.logins();
-            let is_shared = is_first_attempt && self.is_shared(item);
+            let logins = other_end.logins();
+            let is_shared = is_first_attempt && self.is_shared(source);
             let mark = self.locks.begin(item);
             let refusal = self.attempt(at, item, peer.clone(), is_shared).await;
             self.locks.end(mark, refusal.is_some());
             let Some(refusal) = refusal else { return };
 
-            let has_lost_login = destination.logins() != logins;
+            let has_lost_login = other_end.logins() != logins;
             if is_first_attempt || has_lost_login {
-                orphans_end = Instant::now() + destination.orphan_wait(self.job.plan.options);
+                orphans_end = Instant::now() + other_end.orphan_wait(&self.job.plan.options);
             }
             // A new transfer would not know what the lost login has removed.
-            let forgets_removals = has_limit && has_lost_login;
+            let forgets_removals = source.options.max_delete().is_some() && has_lost_login;
             if forgets_removals || !self.locks.may_end(mark, orphans_end) {
                 return self.record(at, item, refusal);
             }
             if is_first_attempt {
-                self.job.emit(Event::Locked { item: &self.job.plan.items[item], peer: &peer.0 });
+                let source = source.path.clone();
+                self.job.emit(Event::Locked { source, peer: peer.0.to_string() });
             }
             if !self.locks.wait(mark, orphans_end).await {
                 return self.record(at, item, refusal);
@@ -254,19 +294,19 @@ impl SendScheduler<'_> {
         }
     }
 
-    /// Makes one transfer, together with other destinations if it `is_shared`. Records its outcome,
-    /// or returns it if the destination is locked out.
+    /// Makes one transfer, together with other peers if it `is_shared`. Records its outcome, or
+    /// returns it if the peer is locked out.
     async fn attempt(
         &self,
         at: usize,
         item: usize,
-        peer: (PeerName, SocketAddr),
+        peer: Reached,
         is_shared: bool,
-    ) -> Option<PeerOutcome> {
+    ) -> Option<Outcome> {
         let (locked_out, refusal) = oneshot::channel();
         let member = GroupMember { at, peer, locked_out };
         if !is_shared {
-            self.send_to_group(TransferGroup { item, members: vec![member] }).await;
+            self.copy_with_group(TransferGroup { item, members: vec![member] }).await;
         } else if let Some(members) = self.grouper.join(at, item, member).await {
             // The receiver outlives this future.
             drop(self.due.send(TransferGroup { item, members }));
@@ -274,50 +314,68 @@ impl SendScheduler<'_> {
         refusal.await.ok()
     }
 
-    /// Returns whether a transfer together with other destinations can save an upload.
-    fn is_shared(&self, item: usize) -> bool {
-        let item = &self.job.plan.items[item];
-        if self.destinations.len() == 1 || item.options.dry_run() {
+    /// Returns whether a transfer together with other peers can save an upload. In such a transfer,
+    /// each peer waits for the round trips of the farthest one.
+    fn is_shared(&self, item: &Item) -> bool {
+        if self.peers.len() == 1 || item.options.dry_run() {
             return false;
         }
-        let is_large = || item.path.metadata().is_ok_and(|found| found.len() >= WORTH_A_CHAIN);
         match item.kind {
-            SendItemKind::Directory => is_worth_relaying(&item.path),
-            SendItemKind::File => item.options.quorum().is_some() || is_large(),
-            SendItemKind::Stream(_) | SendItemKind::Unusable(_) => false,
+            ItemKind::Directory => item.size.is_none(),
+            ItemKind::File => item.options.quorum().is_some() || item.size >= Some(WORTH_A_CHAIN),
+            _ => false,
         }
     }
 
-    /// Runs the shared transfers. None belongs to a destination, which goes on after its outcome.
+    /// Runs the shared transfers. None belongs to a peer, which goes on after its outcome.
     async fn run_groups(&self, mut groups: mpsc::UnboundedReceiver<TransferGroup>) -> Infallible {
         let mut running = FuturesUnordered::new();
         loop {
             tokio::select! {
-                Some(group) = groups.recv() => running.push(self.send_to_group(group)),
+                Some(group) = groups.recv() => running.push(self.copy_with_group(group)),
                 Some(()) = running.next() => {}
             }
         }
     }
 
-    async fn send_to_group(&self, TransferGroup { item, members }: TransferGroup) {
+    async fn copy_with_group(&self, TransferGroup { item, members }: TransferGroup) {
+        let source = &self.job.plan.items[item];
         let peers: Vec<_> = members.iter().map(|member| member.peer.clone()).collect();
-        let to = ItemReceivers { peers: &peers, kind: TransferKind::Item };
-
         let members = RefCell::new(members.into_iter().enumerate().collect::<BTreeMap<_, _>>());
-        let record = |position, outcome: PeerOutcome| {
+        let record = |position, outcome: Outcome| {
             let Some(member) = members.borrow_mut().remove(&position) else { return };
-            if is_locked_out(&outcome.answer) {
+            let is_sent_directory = source.is_directory() && source.landing.is_none();
+            if is_sent_directory && outcome.cause == Some(Cause::Busy) {
                 // An error means that the job has stopped.
                 drop(member.locked_out.send(outcome));
             } else {
                 self.record(member.at, item, outcome);
             }
         };
-        self.job.send(&self.job.plan.items[item], to, &record).boxed_local().await;
+        self.transfer(source, &peers, TransferKind::Item, &record).await;
+    }
+
+    /// Makes one transfer in the direction of the item. Passes each outcome on with the position of
+    /// its peer.
+    async fn transfer(
+        &self,
+        item: &Item,
+        peers: &[Reached],
+        kind: TransferKind,
+        on_outcome: &dyn Fn(usize, Outcome),
+    ) {
+        match item.landing {
+            Some(_) => on_outcome(0, pull::item(self.job, item, peers, kind).boxed_local().await),
+            None => push::item(self.job, item, peers, kind, on_outcome).boxed_local().await,
+        }
     }
 
     /// Counts and reports the outcome of an item, in the order of the items.
-    fn record(&self, at: usize, item: usize, outcome: PeerOutcome) {
+    pub(crate) fn record(&self, at: usize, item: usize, outcome: Outcome) {
+        // The stop has caused such an error.
+        if self.is_stopping.get() && outcome.cause.is_some() {
+            return;
+        }
         self.uncounted.borrow_mut().insert((at, item), outcome);
         loop {
             let next = self.ledger.borrow().next_item(at);
@@ -328,19 +386,16 @@ impl SendScheduler<'_> {
         self.recorded.notify_waiters();
     }
 
-    fn count(&self, at: usize, item: usize, mut outcome: PeerOutcome) {
-        let destination = &self.destinations[at];
-        let source = &self.job.plan.items[item];
+    fn count(&self, at: usize, item: usize, mut outcome: Outcome) {
         // The loss of a host says more than the failed dial.
-        if let (Destination::Host(host), Some(TransferError::Connect(_))) =
-            (destination, outcome.answer.error())
-            && let Some((addr, loss)) = host.addr().zip(host.loss())
+        if let (Peer::Host(host), Some(Cause::Unreachable)) = (&self.peers[at], outcome.cause)
+            && let Some(loss) = host.loss()
         {
-            let error = ConnectError::InvalidAddress { addr, reason: loss.to_string() };
-            outcome.answer = PeerAnswer::failed(source, error.into());
+            outcome.error = Some(loss.to_string());
         }
 
-        self.ledger.borrow_mut().record(at, item, &outcome.answer);
+        (self.on_counted)(item, &outcome);
+        self.ledger.borrow_mut().record(at, item, &outcome);
         self.unreported.borrow_mut().push(OutputPosition { item, destination: at }, outcome);
     }
 
@@ -366,14 +421,14 @@ impl SendScheduler<'_> {
 
     /// Reports the outcomes before `end`, or else all.
     fn report_before(&self, end: Option<OutputPosition>) {
-        let peers = self.destinations.len() - self.ledger.borrow().absent();
+        let peers = self.ledger.borrow().present();
+        let items = self.job.plan.items.len();
         let due = self.unreported.borrow_mut().take(end);
-        for (OutputPosition { item, destination }, outcome) in due {
-            let item = &self.job.plan.items[item];
-            let peer = &self.destinations[destination].label();
-            self.job.emit(Event::Outcome { item, peer, peers, outcome: &outcome });
+        for (OutputPosition { destination: position, .. }, outcome) in due {
+            self.job.emit(Event::Outcome { position, peers, items, outcome: Box::new(outcome) });
         }
-        self.ledger.borrow_mut().collect_results();
+        let quorums = self.ledger.borrow_mut().collect_results();
+        quorums.into_iter().for_each(|event| self.job.emit(event));
     }
 
     /// Waits until enough peers have each file. Without a quorum, waits for ever.
@@ -388,51 +443,12 @@ impl SendScheduler<'_> {
     }
 
     fn give_up_unfinished(&self) {
-        let items = self.job.plan.items;
-        for at in 0..self.destinations.len() {
+        for (at, peer) in self.peers.iter().enumerate() {
             let next = self.ledger.borrow().next_item(at);
-            for (position, item) in items.iter().enumerate().skip(next) {
-                let answer = PeerAnswer::failed(item, TransferError::Unfinished);
-                self.record(at, position, PeerOutcome::without_transfer(answer));
+            for (position, item) in self.job.plan.items.iter().enumerate().skip(next) {
+                let outcome = Outcome::of_error(item, &peer.name(), TransferError::Unfinished);
+                self.record(at, position, outcome);
             }
         }
     }
-
-    fn conclude_stopped(&self) -> Result<(), Error> {
-        if !self.destinations.iter().any(Destination::is_reached) {
-            return Err(Error::new(ErrorKind::Stopped, STOPPED_AT_START));
-        }
-        for ((at, item), outcome) in self.uncounted.take() {
-            self.count(at, item, outcome);
-        }
-        self.report_before(None);
-        self.ledger.borrow_mut().stop();
-        self.ledger.borrow().conclude()
-    }
-}
-
-/// Returns whether a directory has enough content that peers could relay it. In a shared transfer,
-/// each peer waits for the round trips of the farthest one. Blocks, but reads few entries.
-fn is_worth_relaying(dir: &Path) -> bool {
-    const MANY_ENTRIES: usize = 256;
-
-    let mut dirs = vec![dir.to_owned()];
-    let mut entries = 0;
-    let mut bytes = 0;
-    while let Some(dir) = dirs.pop() {
-        // The transfer reports what cannot be read.
-        for entry in dir.read_dir().into_iter().flatten().flatten() {
-            let Ok(found) = entry.path().metadata() else { continue };
-            if found.is_dir() {
-                dirs.push(entry.path());
-            } else {
-                bytes += found.len();
-            }
-            entries += 1;
-            if entries >= MANY_ENTRIES || bytes >= WORTH_A_CHUNK {
-                return true;
-            }
-        }
-    }
-    false
 }

@@ -27,6 +27,19 @@ pub struct FailedRollout {
     pub is_stopped: bool,
 }
 
+impl JobError {
+    /// Returns the error for the user. The command can say more about a rollback.
+    pub fn into_error(self) -> Error {
+        match self {
+            Self::Failed(error) => error,
+            Self::Source(status) => status.into(),
+            Self::Rollout(FailedRollout { failed, hosts, .. }) => {
+                Error::failed(format!("{failed} of {hosts} hosts failed"))
+            }
+        }
+    }
+}
+
 impl From<Error> for JobError {
     fn from(error: Error) -> Self {
         Self::Failed(error)

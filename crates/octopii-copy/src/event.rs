@@ -1,62 +1,117 @@
-//! What a job tells its caller while it runs.
+//! What a job tells its caller while it runs. A source host sends the same values to its command.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use octopii_ssh::internal::{Error, PeerName};
-use octopii_transfer::{Progress, TransferError, TransferPlan, TreeReport};
+use octopii_ssh::internal::Error;
+use octopii_transfer::Progress;
+use serde::{Deserialize, Serialize};
 
-use crate::outcome::PeerOutcome;
+use crate::outcome::Outcome;
+use crate::outcome::fields;
 use crate::outcome::summary::Summary;
-use crate::plan::SendItem;
-use crate::source_host::message::{BarState, RelayedLine};
 
-/// Gets the progress of a transfer.
-pub type ProgressFn = Arc<dyn Fn(Progress) + Send + Sync>;
+/// Gets the events of a job. Entries and progress arrive in any thread.
+pub type Events = Arc<dyn Fn(Event) + Send + Sync>;
 
-/// Follows a job. Its methods run in the task of the job.
-pub trait Observer {
-    /// Gets each event.
-    fn on_event(&self, event: Event<'_>);
-
-    /// Returns the view of a transfer that is about to begin. It can add callbacks for entries to
-    /// the `options`.
-    fn on_transfer(
-        &self,
-        transfer: TransferStart<'_>,
-        options: &mut TransferPlan,
-    ) -> Box<dyn ProgressView>;
+/// News of a job. A `peer` is named as the user has typed it.
+#[derive(Serialize, Deserialize)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum Event {
+    /// The next item of the peer at `position` in the command has its outcome. Outcomes follow the
+    /// order of the command, unless one is late by more than a second. The job has reached this
+    /// number of `peers`, and has this number of `items`.
+    Outcome { position: usize, peers: usize, items: usize, outcome: Box<Outcome> },
+    /// An entry of a directory has changed, or the metadata of a file.
+    Entry(EntryChange),
+    /// The transfer with this `number` has news for a display of its progress.
+    Transfer { number: u64, event: TransferEvent },
+    /// A directory is locked at a peer. The lock may end soon, so the peer waits.
+    Locked {
+        #[serde(flatten, with = "fields::source")]
+        source: PathBuf,
+        peer: String,
+    },
+    /// Only `good` of `all` peers have a file, but they are its `quorum`.
+    Quorum { good: usize, all: usize, quorum: usize },
+    /// The user should know this, although nothing has failed.
+    Warning(String),
+    /// Some sources of `get` have failed before they had items. The job goes on with the others.
+    SourceFailed(Error),
+    /// The results of all items. A ticket for many machines has a summary for each.
+    Summary(Summary),
+    /// A watch has made a transfer. It `is_in_sync` if no entry has failed, and no further change
+    /// waits. It `is_back` after an interruption.
+    Watched { outcome: Box<Outcome>, is_in_sync: bool, is_back: bool },
+    /// A watch has lost a peer, and tries again.
+    WatchInterrupted { peer: String, error: String },
+    /// A watch cannot see its directory for this reason, and waits for it.
+    Unwatched(String),
+    /// A host of a release has its result.
+    Release { peer: String, event: ReleaseEvent },
 }
 
-/// Follows one transfer. It is dropped at the end of the transfer.
-pub trait ProgressView {
-    /// Returns the callback for the progress of all peers. It runs in any thread.
-    fn callback(&self) -> ProgressFn;
-
-    /// Notes that a peer has its outcome. It has a `size` if the peer has the whole source.
-    fn end(&self, peer: SocketAddr, size: Option<u64>);
+/// A change at a receiver.
+#[derive(Serialize, Deserialize)]
+pub struct EntryChange {
+    /// The other side of the transfer.
+    pub peer: String,
+    /// The path of the entry inside its directory.
+    #[serde(flatten, with = "fields::path")]
+    pub path: PathBuf,
+    /// What has happened, or would happen in a dry run.
+    pub action: EntryAction,
+    /// The size of a stored file.
+    pub bytes: u64,
+    /// Whether nothing has really changed.
+    pub is_dry_run: bool,
 }
 
-/// A transfer that is about to begin.
-#[derive(Clone, Copy)]
-pub struct TransferStart<'a> {
-    /// The file or directory.
-    pub source: &'a Path,
-    /// The names of the receivers, with their addresses.
-    pub peers: &'a [(PeerName, SocketAddr)],
-    /// What the transfer carries.
-    pub kind: TransferKind,
+/// What a receiver does with an entry.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub enum EntryAction {
+    /// Stores its content.
+    Store,
+    /// Updates only its metadata.
+    Correct,
+    /// Removes it.
+    Remove,
+}
+
+/// The life of one transfer.
+#[derive(Serialize, Deserialize)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum TransferEvent {
+    /// The transfer of `source` begins with these `peers`.
+    Began {
+        #[serde(flatten, with = "fields::source")]
+        source: PathBuf,
+        peers: Vec<(String, SocketAddr)>,
+        kind: TransferKind,
+    },
+    /// The latest progress with one peer.
+    Progress(Progress),
+    /// This file of a directory is in transfer.
+    Current {
+        peer: SocketAddr,
+        #[serde(flatten, with = "fields::path")]
+        path: PathBuf,
+    },
+    /// A peer has its outcome. It has a `size` if the whole source has arrived.
+    Ended { peer: SocketAddr, size: Option<u64> },
+    /// No further event follows.
+    Closed,
 }
 
 /// What a transfer carries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferKind {
     /// One item.
     Item,
-    /// One of several small files that are sent at the same time.
-    SmallFile,
-    /// Many small files of the directory `source`.
+    /// A dry run, or one of several small items that travel at the same time.
+    Brief,
+    /// Many small files. The `source` is the directory of the first one.
     Bundle,
     /// A directory, again after each change.
     Watch,
@@ -64,59 +119,15 @@ pub enum TransferKind {
     Release,
 }
 
-/// News of a job. A `peer` is the name of a destination, as the user has typed it.
-#[derive(Clone, Copy)]
-#[expect(missing_docs, reason = "each variant describes its fields")]
-pub enum Event<'a> {
-    /// An item has its outcome at one of the `peers` destinations that were reached. Outcomes
-    /// follow the order of the command, unless one is late by more than a second.
-    Outcome { item: &'a SendItem, peer: &'a PeerName, peers: usize, outcome: &'a PeerOutcome },
-    /// A directory is locked at a peer. The lock may end soon, so the peer waits.
-    Locked { item: &'a SendItem, peer: &'a PeerName },
-    /// Only `good` of `all` peers have a file, but they are its `quorum`.
-    Quorum { good: usize, all: usize, quorum: usize },
-    /// The user should know this, although nothing has failed.
-    Warning(&'a str),
-    /// The results of all items. A ticket for many machines has a summary for each.
-    Summary(Summary<'a>),
-    /// One of the machines of a ticket has failed. The job goes on with the others.
-    MachineFailed(&'a Error),
-    /// A watch has made a transfer to a peer.
-    WatchSent(WatchReport<'a>),
-    /// A watch has lost a peer, and tries again.
-    WatchInterrupted { peer: &'a PeerName, error: &'a TransferError },
-    /// A watch cannot see its directory for this reason, and waits for it.
-    Unwatched(&'a str),
-    /// A host of a release has its result.
-    Release { peer: &'a PeerName, event: ReleaseEvent<'a> },
-    /// The source host of `send --from` has printed a line.
-    Relayed(&'a RelayedLine),
-    /// Its progress bars show this from now on.
-    RelayedBars(&'a [BarState]),
-}
-
-/// One transfer of a watch.
-#[derive(Clone, Copy)]
-pub struct WatchReport<'a> {
-    /// The name of the receiver.
-    pub peer: &'a PeerName,
-    /// What the transfer has changed.
-    pub report: &'a TreeReport,
-    /// Whether no entry has failed, and no further change waits.
-    pub is_in_sync: bool,
-    /// Whether it is the first transfer after an interruption.
-    pub is_back: bool,
-}
-
 /// The results of one host of a release.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
-pub enum ReleaseEvent<'a> {
+pub enum ReleaseEvent {
     /// The `version`, with this number of `files` and `bytes`, is current. Unless the host
     /// `has_switched` now, it was current before.
     Current { version: u64, has_switched: bool, files: u64, bytes: u64, sent_bytes: u64 },
     /// The upload, the switch or the rollback has failed for this reason.
-    Failed(&'a str),
+    Failed(String),
     /// The turn of the host has not come. An earlier command can have switched it.
     Waiting { has_switched_before: bool },
     /// The host is back at this version.

@@ -1,60 +1,55 @@
 //! `octopii send --from`, on the user's machine. It lets the source host run the plan, passes its
-//! reports on, and continues after a lost login.
+//! events on, and continues after a lost login.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 
+use octopii_files::internal::FILES_AT_ONCE;
 use octopii_ssh::internal::{
-    Error, ErrorKind, LoginBroker, Permits, STOPPED_AT_START, StopSignal, read_value, write_value,
+    self as ssh, Error, ErrorKind, HostPath, LoginBroker, Permits, STOPPED_AT_START, StopSignal,
 };
-use octopii_transfer::TransferPlan;
 use serde::de::DeserializeOwned;
 use tokio::io::DuplexStream;
 use tokio::sync::Mutex;
 
-use crate::event::{Event, Observer};
-use crate::outcome::summary::{ItemResult, Summary};
-use crate::plan::{SendItem, SendMode, SendPlan};
+use crate::copy::NOT_EVERYWHERE;
+use crate::copy::ledger::OutcomeLedger;
+use crate::event::{Event, Events, TransferEvent};
+use crate::outcome::{Cause, Content, Outcome};
+use crate::plan::{CopyPlan, Mode};
 use crate::source_host::message::{
-    SendRequest, SourceHostInstruction, SourceHostReport, UserScreen, WireItemResult,
+    self, HostEvent, SendRequest, SourceHostInstruction, SourceHostReport,
 };
+use crate::sources::{DirectoryEntries, Found, are_matches};
 
 /// A job that a source host runs.
 pub struct SendFromJob<'a> {
     /// The source host, as the user has typed it.
     pub host: String,
-    /// The options that the source host needs, as the user has typed them.
-    pub options: Vec<OsString>,
-    /// Where the output goes.
-    pub screen: UserScreen,
-    /// Number of destinations.
-    pub peers: usize,
-    /// Gets the events.
-    pub observer: &'a dyn Observer,
+    /// The destinations.
+    pub peers: &'a [HostPath],
+    /// Gets the events of the job.
+    pub events: &'a Events,
+    /// Gets the events of the source host's session.
+    pub session_events: ssh::EventCallback,
 }
 
 /// Makes the plan of a [`SendFromJob`], as soon as its source host answers.
 pub trait SourcePlanner {
-    /// Why the sources cannot be sent.
-    type Error: From<Error>;
-
     /// Returns the plan. After an I/O error, the job logs in again and asks once more.
     fn plan(
         &self,
         host: &SourceHost<'_>,
-    ) -> impl Future<Output = io::Result<Result<DelegatedPlan, Self::Error>>>;
+    ) -> impl Future<Output = io::Result<Result<DelegatedPlan, Error>>>;
 }
 
 /// A plan, with what the destinations may accept for it.
 pub struct DelegatedPlan {
-    /// See [`SendPlan::items`].
-    pub items: Vec<SendItem>,
-    /// See [`SendPlan::options`].
-    pub options: TransferPlan,
-    /// A copy or a watch.
-    pub mode: SendMode,
+    /// A copy or a watch. Its paths are as typed.
+    pub plan: CopyPlan,
     /// What the destinations accept.
     pub permits: Permits,
     /// The name of the only file, if a destination can be the path of that file.
@@ -62,7 +57,10 @@ pub struct DelegatedPlan {
 }
 
 /// Answers questions about the files of the source host.
-pub struct SourceHost<'a>(Mutex<&'a mut DuplexStream>);
+pub struct SourceHost<'a> {
+    name: &'a str,
+    stream: Mutex<&'a mut DuplexStream>,
+}
 
 /// What outlives a login to the source host.
 struct DelegatedRun<'a, P> {
@@ -70,158 +68,167 @@ struct DelegatedRun<'a, P> {
     planner: &'a P,
     broker: LoginBroker,
     /// Set after the first answer of the source host.
-    plan: Option<DelegatedPlan>,
-    finished: Vec<WireItemResult>,
-    /// See [`SendRequest::served`].
-    served: Vec<String>,
-    /// The most sources that any destination has got in any login.
-    furthest: usize,
-    /// The most results that any login has ended with.
-    most_finished: usize,
-    /// Whether the latest login has raised one of these numbers.
-    has_advanced: bool,
+    plan: Option<CopyPlan>,
+    /// For each destination, the outcomes of its first items.
+    outcomes: Vec<Vec<Outcome>>,
+    /// The transfers whose progress is on display.
+    shown: BTreeSet<u64>,
 }
 
 /// Why one login has not completed the job.
-enum AttemptError<E> {
+enum AttemptError {
     Lost(io::Error),
-    Failed(E),
+    Failed(Error),
 }
 
 impl SendFromJob<'_> {
     /// Runs the job until it ends, or until `stop` completes. Closes the `broker`.
-    pub async fn run<P: SourcePlanner>(
+    pub async fn run(
         self,
         broker: LoginBroker,
-        planner: &P,
+        planner: &impl SourcePlanner,
         stop: &mut StopSignal,
-    ) -> Result<(), P::Error> {
-        let mut run = DelegatedRun {
-            job: self,
-            planner,
-            broker,
-            plan: None,
-            finished: Vec::new(),
-            served: Vec::new(),
-            furthest: 0,
-            most_finished: 0,
-            has_advanced: false,
-        };
+    ) -> Result<(), Error> {
+        let outcomes = vec![Vec::new(); self.peers.len()];
+        let shown = BTreeSet::new();
+        let mut run = DelegatedRun { job: self, planner, broker, plan: None, outcomes, shown };
 
         let ended = stop.guard(STOPPED_AT_START, pin!(run.run())).await;
-        let outcome = ended.unwrap_or_else(|stopped| {
-            run.job.observer.on_event(Event::RelayedBars(&[]));
-            Ok(run.conclude_early(stopped.into())?)
-        });
+        run.close_displays();
+        let outcome = ended.unwrap_or_else(|stopped| run.conclude_early(stopped.into()));
         run.broker.close().await;
         outcome
     }
 }
 
 impl SourceHost<'_> {
-    /// Returns what the typed `paths` stand for.
-    pub async fn find<T: DeserializeOwned>(&self, paths: &[PathBuf]) -> io::Result<T> {
-        self.ask(SourceHostInstruction::Find(paths.iter().map(Into::into).collect())).await
+    /// Returns for each typed path what it stands for. Fails if the host names a path that the user
+    /// has not asked for.
+    pub async fn find(&self, typed: &[PathBuf]) -> io::Result<Result<Vec<Vec<Found>>, Error>> {
+        let question = SourceHostInstruction::Find(typed.iter().map(Into::into).collect());
+        let found: Vec<Vec<Found>> = self.ask(question).await?;
+        let is_as_typed = typed.iter().zip(&found).all(|(typed, found)| are_matches(typed, found));
+        if found.len() != typed.len() || !is_as_typed {
+            return Ok(Err(Error::failed(format!(
+                "the source host {} offered different paths than you typed, so nothing was sent: \
+                 check the Octopii binary on that host",
+                self.name
+            ))));
+        }
+        Ok(Ok(found))
     }
 
-    /// Returns the entries of a directory.
-    pub async fn list<T: DeserializeOwned>(&self, dir: &Path) -> io::Result<T> {
+    /// Returns the first entries of a directory.
+    pub async fn entries(&self, dir: &Path) -> io::Result<DirectoryEntries> {
         self.ask(SourceHostInstruction::List(dir.into())).await
     }
 
     async fn ask<T: DeserializeOwned>(&self, question: SourceHostInstruction) -> io::Result<T> {
-        let mut stream = self.0.lock().await;
-        write_value(*stream, &question).await?;
-        read_value(*stream).await
+        let mut stream = self.stream.lock().await;
+        message::write(*stream, &question).await?;
+        message::read(*stream).await
     }
 }
 
 impl<P: SourcePlanner> DelegatedRun<'_, P> {
-    async fn run(&mut self) -> Result<(), P::Error> {
+    async fn run(&mut self) -> Result<(), Error> {
         let mut stream = self.broker.connect().await?;
         loop {
-            self.has_advanced = false;
-            let outcome = self.attempt(stream).await;
-            self.job.observer.on_event(Event::RelayedBars(&[]));
-            let error = match outcome {
+            let before = self.settled();
+            let error = match self.attempt(stream).await {
                 Ok(()) => return Ok(()),
                 Err(AttemptError::Failed(failure)) => return Err(failure),
                 Err(AttemptError::Lost(error)) => error,
             };
-            stream = match self.broker.reconnect(error, self.has_advanced).await {
+            self.close_displays();
+            // The next login can reach a destination that this one has lost.
+            let is_lost =
+                |it: &mut Outcome| matches!(it.cause, Some(Cause::Unreachable | Cause::NotTried));
+            for outcomes in &mut self.outcomes {
+                while outcomes.pop_if(is_lost).is_some() {}
+            }
+
+            stream = match self.broker.reconnect(error, self.settled() > before).await {
                 Ok(stream) => stream,
-                Err(loss) => return Ok(self.conclude_early(loss)?),
+                Err(loss) => return self.conclude_early(loss),
             };
         }
     }
 
-    /// Lets one remote side send the sources that have no result yet.
-    async fn attempt(&mut self, mut stream: DuplexStream) -> Result<(), AttemptError<P::Error>> {
+    fn settled(&self) -> usize {
+        self.outcomes.iter().map(Vec::len).sum()
+    }
+
+    /// Lets one remote side send the items that have no outcome yet.
+    async fn attempt(&mut self, mut stream: DuplexStream) -> Result<(), AttemptError> {
         let plan = match self.plan.take() {
             Some(plan) => plan,
             None => self.make_plan(&mut stream).await?,
         };
-        let items = &self.plan.insert(plan).items;
-        let order = SendRequest {
-            host: self.job.host.clone(),
-            options: self.job.options.clone(),
-            sources: items.iter().map(Into::into).collect(),
-            finished: self.finished.clone(),
-            served: self.served.clone(),
-            screen: self.job.screen,
-        };
-        write_value(&mut stream, &SourceHostInstruction::Send(order)).await?;
+        let request = SendRequest::new(&plan, self.outcomes.clone());
+        let items = self.plan.insert(plan).items.len();
+        message::write(&mut stream, &SourceHostInstruction::Send(Box::new(request))).await?;
 
-        let SendFromJob { peers, observer, .. } = self.job;
-        // A destination misses nothing before the first result of this login.
-        let mut reached = None;
         loop {
-            match read_value(&mut stream).await? {
-                SourceHostReport::Printed(line) => observer.on_event(Event::Relayed(&line)),
-                SourceHostReport::Begun { served, kept } => {
-                    reached = Some(served);
-                    self.finished.truncate(kept);
+            match message::read(&mut stream).await? {
+                SourceHostReport::Job(event) => {
+                    self.follow(&event, items).ok_or_else(unrequested)?;
+                    (self.job.events)(event);
                 }
-                SourceHostReport::Ahead(passed) => {
-                    let passed = passed.min(items.len());
-                    self.has_advanced |= passed > self.furthest;
-                    self.furthest = self.furthest.max(passed);
+                SourceHostReport::Host(position, news) => {
+                    let host = self.job.peers.get(position).ok_or_else(unrequested)?;
+                    (self.job.session_events)(match &news {
+                        HostEvent::Routed(route) => ssh::Event::Routed { host, route: *route },
+                        HostEvent::Failed(error) => ssh::Event::Failed { host, error },
+                        HostEvent::Lost(error) => ssh::Event::Lost { host, error },
+                    });
                 }
-                SourceHostReport::Bars(states) if states.len() <= peers => {
-                    observer.on_event(Event::RelayedBars(&states));
-                }
-                SourceHostReport::Finished(result) if self.finished.len() < items.len() => {
-                    if let Some(served) = reached.take() {
-                        self.served = served;
-                    }
-                    self.finished.push(result);
-                    // A destination that keeps failing has the same results in each login.
-                    self.has_advanced |= self.finished.len() > self.most_finished;
-                    self.most_finished = self.most_finished.max(self.finished.len());
-                }
-                SourceHostReport::Bars(_) | SourceHostReport::Finished(_) => {
-                    return Err(io::Error::other(
-                        "the source host reported more transfers or destinations than were \
-                         requested",
-                    )
-                    .into());
-                }
-                SourceHostReport::Done(None) => return Ok(()),
-                SourceHostReport::Done(Some(fault)) => {
-                    return Err(AttemptError::Failed(Error::from(fault).into()));
+                SourceHostReport::Closing => (self.job.session_events)(ssh::Event::Closing),
+                SourceHostReport::Done(result) => {
+                    return result.map_err(|error| AttemptError::Failed(distrust(&error)));
                 }
             }
         }
     }
 
+    /// Keeps what a later login needs. Returns `None` if the event exceeds the job.
+    fn follow(&mut self, event: &Event, items: usize) -> Option<()> {
+        let peers = self.job.peers.len();
+        match event {
+            Event::Outcome { position, outcome, .. } => {
+                let outcomes = self.outcomes.get_mut(*position).filter(|it| it.len() < items)?;
+                let mut counted = Outcome::clone(outcome);
+                if let Content::Directory(report) = &mut counted.content {
+                    report.failures = Vec::new();
+                    report.warnings = Vec::new();
+                }
+                outcomes.push(counted);
+            }
+            Event::Transfer { number, event: TransferEvent::Began { peers: named, .. } } => {
+                let fits = named.len() <= peers && self.shown.len() < peers * FILES_AT_ONCE;
+                fits.then(|| self.shown.insert(*number))?;
+            }
+            Event::Transfer { number, event: TransferEvent::Closed } => {
+                self.shown.remove(number);
+            }
+            Event::Release { .. } => return None,
+            _ => {}
+        }
+        Some(())
+    }
+
+    fn close_displays(&mut self) {
+        for number in std::mem::take(&mut self.shown) {
+            (self.job.events)(Event::Transfer { number, event: TransferEvent::Closed });
+        }
+    }
+
     /// Makes the plan, and tells the destinations what they may accept.
-    async fn make_plan(
-        &self,
-        stream: &mut DuplexStream,
-    ) -> Result<DelegatedPlan, AttemptError<P::Error>> {
-        let planned = self.planner.plan(&SourceHost(Mutex::new(stream))).await?;
-        let plan = planned.map_err(AttemptError::Failed)?;
-        self.broker.permit(plan.permits.clone(), plan.file.clone());
+    async fn make_plan(&self, stream: &mut DuplexStream) -> Result<CopyPlan, AttemptError> {
+        let host = SourceHost { name: &self.job.host, stream: Mutex::new(stream) };
+        let planned = self.planner.plan(&host).await?;
+        let DelegatedPlan { plan, permits, file } = planned.map_err(AttemptError::Failed)?;
+        self.broker.permit(permits, file);
         Ok(plan)
     }
 
@@ -229,30 +236,35 @@ impl<P: SourcePlanner> DelegatedRun<'_, P> {
     /// place.
     fn conclude_early(&self, cause: Error) -> Result<(), Error> {
         let is_stopped = cause.kind() == ErrorKind::Stopped;
-        let Some(DelegatedPlan { items, options, mode, .. }) = &self.plan else {
-            return Err(cause);
-        };
-        if matches!(mode, SendMode::Watch) {
+        let Some(plan) = &self.plan else { return Err(cause) };
+        if matches!(plan.mode, Mode::Watch) {
             // A signal is the regular end of a watch.
             return if is_stopped { Ok(()) } else { Err(cause) };
         }
-        let plan = SendPlan { items, options, mode: *mode };
-        let Some(current) = plan.items.get(self.finished.len()) else { return Err(cause) };
 
-        let failure = if is_stopped {
-            Error::new(ErrorKind::Stopped, current.advice_after_stop())
-        } else {
-            cause
-        };
-        let mut results: Vec<_> = self.finished.iter().cloned().map(ItemResult::from).collect();
-        results.push(ItemResult::failed(failure.clone()));
-        let summary = Summary { plan, results: &results, peers: self.job.peers, destinations: &[] };
-        self.job.observer.on_event(Event::Summary(summary));
-        summary.check().or(Err(failure))
+        let names = self.job.peers.iter().map(HostPath::to_string).collect();
+        let mut ledger = OutcomeLedger::new(plan, names);
+        ledger.replay(&self.outcomes);
+        ledger.stop((!is_stopped).then_some(&cause));
+        let summary = ledger.summary();
+        (self.job.events)(Event::Summary(summary.clone()));
+        summary.check(NOT_EVERYWHERE).and(Err(cause))
     }
 }
 
-impl<E> From<io::Error> for AttemptError<E> {
+/// Returns an error of the source host, whose text and exit code the command does not trust.
+fn distrust(error: &Error) -> Error {
+    use ErrorKind::{Differs, Failed, TimedOut, Unknown, Unreachable, Usage};
+    let kind = error.kind();
+    let is_possible = matches!(kind, Usage | Unknown | TimedOut | Unreachable | Differs);
+    Error::new(if is_possible { kind } else { Failed }, error)
+}
+
+fn unrequested() -> io::Error {
+    io::Error::other("the source host reported more transfers or destinations than were requested")
+}
+
+impl From<io::Error> for AttemptError {
     fn from(error: io::Error) -> Self {
         Self::Lost(error)
     }

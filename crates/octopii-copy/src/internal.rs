@@ -1,21 +1,22 @@
 //! Items for `octopii-cli`. They can change with every version.
 
-pub use crate::destination::{Destinations, lost_host};
 pub use crate::error::{FailedRollout, JobError};
 pub use crate::event::{
-    Event, Observer, ProgressFn, ProgressView, ReleaseEvent, TransferKind, TransferStart,
-    WatchReport,
+    EntryAction, EntryChange, Event, Events, ReleaseEvent, TransferEvent, TransferKind,
 };
+pub use crate::fetch::{FetchJob, FetchPlanner, SourceGroup};
 pub use crate::from::{DelegatedPlan, SendFromJob, SourceHost, SourcePlanner};
-pub use crate::job::SendJob;
-pub use crate::outcome::summary::{DestinationResult, ItemResult, Summary};
-pub use crate::outcome::{
-    ByteCounts, PeerAnswer, PeerOutcome, check_entries, has_arrived, is_skipped,
+pub use crate::job::CopyJob;
+pub use crate::outcome::directory::{DirectoryReport, EntryProblem, ProblemKind};
+pub use crate::outcome::summary::{ItemResult, PeerResult, Summary};
+pub use crate::outcome::{Cause, Content, FileAction, FileReport, Outcome, Skipped};
+pub use crate::peer::{Peer, Peers};
+pub use crate::plan::{
+    CopyPlan, Item, ItemKind, Landing, Mode, ReleaseOptions, Reporting, StreamSource,
 };
-pub use crate::plan::{ReleaseOptions, SendItem, SendItemKind, SendMode, SendPlan, StreamSource};
-pub use crate::small_files::count_concurrent;
-pub use crate::source_host::message::{
-    BarState, RelayedLine, SendRequest, SourceHostInstruction, SourceHostReport, UserScreen,
-    WireFailure,
-};
-pub use crate::source_host::resumption::SourceHostResumption;
+pub use crate::source_host::message::{HostEvent, SendRequest, SourceHostReport};
+pub use crate::source_host::{ReportSink, answer_questions, run_request};
+pub use crate::sources::local::{find_all, inspect, local_entries, serve_sources};
+pub use crate::sources::shared::SharedSources;
+pub use crate::sources::{DirectoryEntries, Found, FoundKind, MAX_READ, names_content};
+pub use crate::ticket::TicketSender;

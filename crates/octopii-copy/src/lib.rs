@@ -1,25 +1,29 @@
-//! The engine of `octopii send`.
+//! The engine of `octopii send` and `get`.
 //!
-//! A job takes a plan and its destinations. It decides what is sent to whom and when, counts the
-//! outcomes, and ends with a typed result. Meanwhile it passes typed events to an observer. It
-//! knows no arguments and prints nothing, so it runs unchanged in the simulator.
+//! `sources` finds what typed paths stand for, wherever they are. A job takes the resulting items
+//! and its peers. It decides what is copied when, counts the outcomes, and ends with a typed result.
+//! Only `push` and `pull` know the direction. Meanwhile the job reports typed events. It knows no
+//! arguments and prints nothing, so it runs unchanged on a source host and in the simulator.
 //!
 //! **This crate has no API.** It is a part of the `octopii` command, and any version can change any
 //! of its items.
 
 mod copy;
-mod destination;
 mod error;
 mod event;
+mod fetch;
 mod from;
 #[doc(hidden)]
 pub mod internal;
-mod item;
 mod job;
 mod outcome;
+mod peer;
 mod plan;
+mod pull;
+mod push;
 mod release;
-mod run;
-mod small_files;
+mod report;
 mod source_host;
+mod sources;
+mod ticket;
 mod watch;

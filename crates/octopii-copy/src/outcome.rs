@@ -1,175 +1,266 @@
-//! What has become of one item at one peer.
+//! What has become of one item at one peer, in either direction. `--json` prints these types.
 
+pub(crate) mod directory;
+pub(crate) mod fields;
 pub(crate) mod summary;
 pub(crate) mod tally;
 
-use std::net::SocketAddr;
-use std::time::Duration;
+use std::path::PathBuf;
 
-use octopii_ssh::internal::Error;
-use octopii_transfer::{FailureCode, Progress, Receipt, SourceError, TransferError, TreeReport};
+use octopii_ssh::internal::{Error, ErrorKind, PeerName};
+use octopii_transfer::{AckLevel, Digest, FailureCode, Receipt, TransferError, TransferId};
+use serde::{Deserialize, Serialize};
 
-use crate::plan::SendItem;
-
-/// The answer of a peer, with the cost of its transfer.
-pub struct PeerOutcome {
-    /// Whether the peer has the item.
-    pub answer: PeerAnswer,
-    /// `None` if no transfer has begun.
-    pub addr: Option<SocketAddr>,
-    /// The bytes of the transfer. A failed one has no receipt with them.
-    pub tally: ByteCounts,
-    /// The time of the transfer.
-    pub duration: Duration,
-}
+use self::directory::DirectoryReport;
+use crate::plan::Item;
 
 /// The result of one item at one peer.
-pub enum PeerAnswer {
-    /// That of a file or a stream.
-    File(Result<Receipt, TransferError>),
-    /// That of a directory.
-    Directory(Result<Box<TreeReport>, TransferError>),
-    /// Whether the peer lacks a file of this size, in a dry run.
-    IsNeeded(Result<bool, TransferError>, u64),
-    /// The job has not tried. Only the summary gives the reason.
-    NotTried(Error),
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Outcome {
+    /// The other side of the transfer.
+    pub peer: String,
+    /// The path of the item at its source.
+    #[serde(flatten, with = "fields::source")]
+    pub source: PathBuf,
+    /// The path on this machine: a sent file, or the copy of a fetched item.
+    #[serde(flatten, with = "fields::optional_path")]
+    pub path: Option<PathBuf>,
+    /// Whether everything has arrived that the sender has not omitted.
+    pub success: bool,
+    /// Why the transfer as a whole has failed.
+    pub error: Option<String>,
+    /// The kind of the `error`.
+    pub cause: Option<Cause>,
+    /// Whether the receiver keeps what it has under this name.
+    pub skipped: Skipped,
+    /// Whether nothing has really changed.
+    pub dry_run: bool,
+    /// Number of entries of which only the metadata has changed.
+    pub corrected: u64,
+    /// Bytes that have moved from QUIC to TCP since the previous outcome of this peer.
+    pub bulk_tcp_bytes: u64,
+    /// The time of the transfer.
+    pub seconds: f64,
+    /// The transfer that has made the copy of a directory.
+    #[serde(skip)]
+    pub(crate) transfer: Option<TransferId>,
+    /// What only one kind of item has.
+    #[serde(flatten)]
+    pub content: Content,
 }
 
-/// Resumed and repeated bytes of one peer.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct ByteCounts {
-    /// Bytes that the peer already had when the transfer started.
+/// The kinds of errors that a job tells apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    /// The receiver keeps an existing file or directory. This is no failure.
+    Skipped,
+    /// The source cannot be used, so no transfer has begun.
+    Unusable,
+    /// The peer does not answer.
+    Unreachable,
+    /// No transfer has begun, because the peer has not answered the earlier ones.
+    NotTried,
+    /// The other peers have decided the quorum.
+    Unfinished,
+    /// The receiver may have everything, but its acknowledgement is missing.
+    Unknown,
+    /// The receiver has too many transfers, or the directory is locked.
+    Busy,
+    /// The receiver has refused or failed for another reason.
+    Refused,
+    /// The time limit of the user has passed.
+    Timeout,
+    /// Any other cause.
+    Other,
+}
+
+/// `send` prints a flag, and `get` the reason.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Skipped {
+    /// Whether the receiver keeps its own.
+    Flag(bool),
+    /// Why this machine keeps its own.
+    Reason(String),
+}
+
+/// The details of an [`Outcome`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub enum Content {
+    /// A file or a stream, also after a failure.
+    File(FileReport),
+    /// A file in a dry run.
+    PlannedFile {
+        /// What a real run would do.
+        would: FileAction,
+        /// The size, if the file would be sent.
+        bytes: u64,
+    },
+    /// A directory whose transfer has ended.
+    Directory(DirectoryReport),
+    /// Any other failure.
+    Unknown,
+}
+
+/// What a real run would do with a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FileAction {
+    /// The receiver lacks the content.
+    Send,
+    /// The receiver has the content.
+    Keep,
+}
+
+/// The transfer of a file. The optional fields come with its receipt.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct FileReport {
+    /// The name at the receiver.
+    #[serde(flatten, with = "fields::nullable_name")]
+    pub name: Option<PathBuf>,
+    /// The size, or after a failure the bytes that the receiver has verified.
+    pub bytes: u64,
+    /// Bytes that the receiver already had when the transfer started.
     pub resumed: u64,
     /// Bytes that were sent again after a lost connection.
     pub resent: u64,
-    /// Bytes that the peer has verified.
-    pub verified: u64,
-    /// Progress of the current attempt in bytes.
-    sent: u64,
+    /// Bytes as they were sent, such as compressed. Only a sender knows them.
+    pub sent_bytes: Option<u64>,
+    /// The digest of the content.
+    pub sha256: Option<Digest>,
+    /// How safely the receiver has stored the file.
+    pub level: Option<AckLevel>,
 }
 
-impl PeerOutcome {
-    /// Returns the outcome of a file that has arrived in a bundle.
-    pub(crate) fn of_receipt(addr: SocketAddr, receipt: Receipt) -> Self {
-        let tally = ByteCounts::after(receipt.resumed);
+impl Outcome {
+    /// Returns a success with this `content`.
+    pub(crate) fn new(item: &Item, peer: &PeerName, content: Content) -> Self {
+        let peer = item.landing.as_ref().map_or(peer, |landing| &landing.argument);
+        let is_sent_file = item.landing.is_none() && !item.is_directory();
         Self {
-            duration: receipt.duration,
-            answer: PeerAnswer::File(Ok(receipt)),
-            addr: Some(addr),
-            tally,
+            peer: peer.to_string(),
+            source: item.path.clone(),
+            path: is_sent_file.then(|| item.path.clone()),
+            success: content.report().is_none_or(|report| report.failed == 0),
+            error: None,
+            cause: None,
+            skipped: Skipped::Flag(false),
+            dry_run: item.options.dry_run(),
+            corrected: 0,
+            bulk_tcp_bytes: 0,
+            seconds: 0.0,
+            transfer: None,
+            content,
         }
     }
 
-    /// Returns an outcome for which no transfer has begun.
-    pub(crate) fn without_transfer(answer: PeerAnswer) -> Self {
-        Self { answer, addr: None, tally: ByteCounts::default(), duration: Duration::ZERO }
+    pub(crate) fn of_receipt(item: &Item, peer: &PeerName, receipt: Receipt) -> Self {
+        let transfer = receipt.tree.as_ref().map(|report| report.id);
+        let content = match receipt.tree {
+            Some(report) => Content::Directory(DirectoryReport::from(*report)),
+            None => Content::File(FileReport {
+                name: receipt.name,
+                bytes: receipt.bytes,
+                resumed: receipt.resumed,
+                resent: 0,
+                sent_bytes: Some(receipt.sent_bytes),
+                sha256: Some(receipt.digest),
+                level: Some(receipt.level),
+            }),
+        };
+        Self { seconds: receipt.duration.as_secs_f64(), transfer, ..Self::new(item, peer, content) }
     }
-}
 
-impl PeerAnswer {
-    pub(crate) fn of(item: &SendItem, result: Result<Receipt, TransferError>) -> Self {
-        if !item.is_directory() {
-            return Self::File(result);
+    /// Returns the result of a dry run for a file of `size` bytes.
+    pub(crate) fn planned(item: &Item, peer: &PeerName, is_needed: bool, size: u64) -> Self {
+        let (would, bytes) =
+            if is_needed { (FileAction::Send, size) } else { (FileAction::Keep, 0) };
+        Self::new(item, peer, Content::PlannedFile { would, bytes })
+    }
+
+    pub(crate) fn failed(item: &Item, peer: &PeerName, cause: Cause, error: &Error) -> Self {
+        let is_file = !item.is_directory() && !item.options.dry_run() && item.landing.is_none();
+        let content = if is_file { Content::File(FileReport::default()) } else { Content::Unknown };
+        Self {
+            success: false,
+            error: Some(error.to_string()),
+            cause: Some(cause),
+            skipped: Skipped::Flag(cause == Cause::Skipped),
+            ..Self::new(item, peer, content)
         }
-        let not_a_directory = || SourceError::NotADirectory(item.path.clone()).into();
-        let result = result.or_else(TransferError::into_receipt);
-        Self::Directory(result.and_then(|receipt| receipt.tree.ok_or_else(not_a_directory)))
     }
 
-    pub(crate) fn failed(item: &SendItem, error: TransferError) -> Self {
-        if item.options.dry_run() && !item.is_directory() {
-            return Self::IsNeeded(Err(error), 0);
-        }
-        Self::of(item, Err(error))
+    pub(crate) fn of_error(item: &Item, peer: &PeerName, error: TransferError) -> Self {
+        Self::failed(item, peer, Cause::of(&error), &Error::of_peer(peer, error))
     }
 
-    /// Returns the error of the transfer, if there is one.
-    pub fn error(&self) -> Option<&TransferError> {
-        match self {
-            Self::File(Err(error))
-            | Self::Directory(Err(error))
-            | Self::IsNeeded(Err(error), _) => Some(error),
-            _ => None,
-        }
+    /// Returns the error of the transfer as a whole.
+    pub fn failure(&self) -> Option<Error> {
+        let kind = match self.cause? {
+            Cause::Skipped => return None,
+            Cause::Unreachable | Cause::NotTried => ErrorKind::Unreachable,
+            Cause::Unknown => ErrorKind::Unknown,
+            _ => ErrorKind::Failed,
+        };
+        Some(Error::new(kind, self.error.as_deref().unwrap_or_default()))
     }
 
-    /// Returns the stored bytes if the peer has the whole item.
+    /// Returns whether the receiver has changed, or would change in a real run.
+    pub(crate) fn has_changes(&self) -> bool {
+        let has_other_content = match &self.content {
+            Content::File(file) => file.resumed < file.bytes,
+            Content::PlannedFile { would, .. } => *would == FileAction::Send,
+            Content::Directory(report) => report.stored > 0 || report.removed > 0,
+            Content::Unknown => self.cause == Some(Cause::Skipped),
+        };
+        has_other_content || self.corrected > 0
+    }
+
+    /// Returns the stored bytes if the whole item has arrived.
     pub(crate) fn size_if_complete(&self) -> Option<u64> {
-        match self {
-            Self::File(Ok(receipt)) => Some(receipt.bytes),
-            Self::Directory(Ok(report)) if has_arrived(Some(report)) => Some(report.stored_bytes),
+        match &self.content {
+            Content::File(file) if self.success => Some(file.bytes),
+            Content::Directory(report) if self.success => Some(report.bytes),
             _ => None,
         }
     }
 }
 
-impl ByteCounts {
-    /// Returns the counts of a transfer that continues after `resumed` bytes.
-    pub(crate) fn after(resumed: u64) -> Self {
-        Self { resumed, ..Self::default() }
+impl Content {
+    pub(crate) fn report(&self) -> Option<&DirectoryReport> {
+        if let Self::Directory(report) = self { Some(report) } else { None }
     }
+}
 
-    pub(crate) fn update(&mut self, now: &Progress) {
-        // A lower value means that a new attempt has started.
-        if now.sent < self.sent {
-            self.resent += self.sent.saturating_sub(now.resumed);
+impl Cause {
+    pub(crate) fn of_kind(kind: ErrorKind) -> Self {
+        match kind {
+            ErrorKind::Unreachable => Self::Unreachable,
+            ErrorKind::Unknown => Self::Unknown,
+            _ => Self::Other,
         }
-        self.sent = now.sent;
-        self.verified = now.verified;
-    }
-}
-
-/// Returns whether the receiver keeps an existing file or directory. This is not a failure.
-pub fn is_skipped(error: &TransferError) -> bool {
-    match error {
-        TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. } => {
-            refusal.code == FailureCode::Skipped
-        }
-        _ => false,
-    }
-}
-
-/// Returns whether a successful transfer has brought everything that the sender has not omitted. A
-/// file has no `tree`.
-pub fn has_arrived(tree: Option<&TreeReport>) -> bool {
-    tree.is_none_or(|tree| tree.failed == tree.omitted)
-}
-
-/// The entries of a directory that have not arrived.
-#[derive(Default)]
-pub(crate) struct EntryFailures {
-    failed: u64,
-    omitted: u64,
-}
-
-impl EntryFailures {
-    pub(crate) fn add(&mut self, report: &TreeReport) {
-        self.failed += report.failed - report.omitted;
-        self.omitted += report.omitted;
     }
 
-    /// Fails if entries are missing. Omitted entries are no failures, except with `strict`.
-    pub(crate) fn check(&self, strict: bool) -> Result<(), Error> {
-        let Self { failed, omitted } = *self;
-        Err(Error::failed(match (failed, omitted) {
-            (1, _) => "1 entry of the directory failed".to_owned(),
-            (2.., _) => format!("{failed} entries of the directory failed"),
-            (0, 1..) if strict => {
-                format!(
-                    "--strict requires a complete copy, but the transfer omitted {omitted} of the \
-                     source's entries (symlinks, special files or files that vanished)"
-                )
+    pub(crate) fn of(error: &TransferError) -> Self {
+        match error {
+            TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. }
+                if refusal.code == FailureCode::Skipped =>
+            {
+                Self::Skipped
             }
-            _ => return Ok(()),
-        }))
+            TransferError::Refused { refusal, .. } if refusal.code == FailureCode::Busy => {
+                Self::Busy
+            }
+            TransferError::Refused { .. }
+            | TransferError::PeerFailed { .. }
+            | TransferError::StorageFull(_) => Self::Refused,
+            TransferError::Connect(_) => Self::Unreachable,
+            TransferError::OutcomeUnknown { .. } => Self::Unknown,
+            TransferError::Unfinished => Self::Unfinished,
+            TransferError::Timeout { .. } => Self::Timeout,
+            _ => Self::Other,
+        }
     }
-}
-
-/// Fails if entries are missing in the directory of this `report`. A file has none.
-pub fn check_entries(report: Option<&TreeReport>, strict: bool) -> Result<(), Error> {
-    let mut entries = EntryFailures::default();
-    if let Some(report) = report {
-        entries.add(report);
-    }
-    entries.check(strict)
 }

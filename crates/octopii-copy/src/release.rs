@@ -14,11 +14,12 @@ use octopii_ssh::internal::{Error, PeerName, RemoteHost, STOPPED_AT_START, StopS
 use octopii_transfer::TransferError;
 
 use self::switch::HostRollout;
-use crate::destination::{Destinations, describe_absent, lost_host};
 use crate::error::JobError;
-use crate::event::{Event, ReleaseEvent, TransferKind, TransferStart};
-use crate::job::SendJob;
+use crate::event::{Event, ReleaseEvent, TransferKind};
+use crate::job::CopyJob;
+use crate::peer::{Peers, describe_absent, lost_host};
 use crate::plan::ReleaseOptions;
+use crate::report::TransferReporter;
 
 const NOT_SWITCHED: &str =
     "stopped; no host has switched in this run, so repeat the command to continue";
@@ -35,8 +36,8 @@ struct PreparedHost {
 }
 
 pub(crate) async fn run(
-    job: SendJob<'_>,
-    to: Destinations<'_>,
+    job: CopyJob<'_>,
+    to: Peers<'_>,
     stop: &mut StopSignal,
     options: ReleaseOptions,
 ) -> Result<(), JobError> {
@@ -48,20 +49,19 @@ pub(crate) async fn run(
 
     let item = &job.plan.items[0];
     let mut plan = item.options.clone();
-    let start = TransferStart { source: &item.path, peers: &peers, kind: TransferKind::Release };
-    let view = job.observer.on_transfer(start, &mut plan);
-    plan.on_progress(view.callback());
+    let reporter =
+        TransferReporter::begin(job, &item.path, &peers, TransferKind::Release, &mut plan);
     let reading = Sender::new(job.node, &item.path, plan);
     let sender = stop.guard_transfer(job.node, NOT_SWITCHED, pin!(reading)).await?;
     let sender = sender.map_err(JobError::Source)?;
     for warning in sender.warnings() {
-        job.emit(Event::Warning(warning));
+        job.emit(Event::Warning(warning.clone()));
     }
 
     let preparing = prepare(&sender, &peers, session.hosts().to_vec(), options.undoes_on_failure);
     let prepared = stop.guard_transfer(job.node, NOT_SWITCHED, pin!(preparing)).await?;
     for ((_, addr), host) in peers.iter().zip(&prepared) {
-        view.end(*addr, host.is_ok().then_some(sender.size().1));
+        reporter.end(*addr, host.is_ok().then_some(sender.size().1));
     }
 
     let mut hosts = Vec::new();
@@ -69,7 +69,8 @@ pub(crate) async fn run(
         match host {
             Ok(host) => hosts.push(host),
             Err(error) => {
-                job.emit(Event::Release { peer, event: ReleaseEvent::Failed(&error.message) });
+                let event = ReleaseEvent::Failed(error.message);
+                job.emit(Event::Release { peer: peer.to_string(), event });
             }
         }
     }

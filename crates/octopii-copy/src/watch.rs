@@ -1,4 +1,4 @@
-//! `octopii send --watch`.
+//! `--watch`, in both directions.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -6,27 +6,34 @@ use std::net::SocketAddr;
 use std::pin::pin;
 
 use futures_util::future::try_join_all;
-use octopii_files::internal::{Watch, WatchEvent};
+use octopii_files::internal::{FetchEvent, WatchEvent};
 use octopii_ssh::internal::{Error, PeerName, RemoteHost, STOPPED_AT_START, Session, StopSignal};
+use octopii_transfer::{TreeReport, encode_name};
 use octopii_transport::Address;
 
-use crate::destination::groups::DestinationGrouper;
-use crate::destination::{Destinations, describe_absent};
-use crate::event::{Event, TransferKind, TransferStart, WatchReport};
-use crate::job::SendJob;
+use crate::event::{Event, TransferKind};
+use crate::job::CopyJob;
+use crate::outcome::Outcome;
+use crate::peer::groups::DestinationGrouper;
+use crate::peer::{Peer, Peers, describe_absent};
+use crate::pull;
+use crate::pull::place::{LocalPlace, name_of};
+use crate::report::TransferReporter;
+
+const SHUT_DOWN: &str = "the node has shut down";
 
 /// Sends a directory and its changes until the user stops the job.
-pub(crate) async fn run(
-    job: SendJob<'_>,
-    to: Destinations<'_>,
+pub(crate) async fn send(
+    job: CopyJob<'_>,
+    to: Peers<'_>,
     stop: &mut StopSignal,
 ) -> Result<(), Error> {
     let session = to.session();
     let has_started = Cell::new(session.is_none());
     let watching = async {
         match to {
-            Destinations::Hosts(session) => watch_hosts(job, session, &has_started).await,
-            Destinations::Peers(peers) => watch_peers(job, peers).await,
+            Peers::Hosts(session) => watch_hosts(job, session, &has_started).await,
+            Peers::Nodes(peers) => watch_peers(job, peers).await,
         }
     };
     match stop.guard_transfer(job.node, STOPPED_AT_START, pin!(watching)).await {
@@ -44,7 +51,7 @@ pub(crate) async fn run(
 
 /// Starts a watch for each group of hosts whose logins end at about the same time.
 async fn watch_hosts(
-    job: SendJob<'_>,
+    job: CopyJob<'_>,
     session: &Session,
     has_started: &Cell<bool>,
 ) -> Result<(), Error> {
@@ -56,7 +63,7 @@ async fn watch_hosts(
 }
 
 struct HostWatches<'a> {
-    job: SendJob<'a>,
+    job: CopyJob<'a>,
     hosts: &'a [RemoteHost],
     grouper: DestinationGrouper<(PeerName, Address)>,
     /// Number of logins that have failed before the first watch.
@@ -100,62 +107,112 @@ impl HostWatches<'_> {
     }
 }
 
-fn warn_of_unreached(job: SendJob<'_>, hosts: &[RemoteHost]) {
+fn warn_of_unreached(job: CopyJob<'_>, hosts: &[RemoteHost]) {
     let unreached = hosts.iter().filter(|host| host.addr().is_none());
     let names: Vec<_> = unreached.map(|host| host.target().to_string()).collect();
     if !names.is_empty() {
         let names = names.join(", ");
         let warning = format!("--watch has stopped before it could connect to {names}");
-        job.emit(Event::Warning(&warning));
+        job.emit(Event::Warning(warning));
     }
 }
 
-async fn watch_peers(job: SendJob<'_>, peers: &[(PeerName, Address)]) -> Result<(), Error> {
+async fn watch_peers(job: CopyJob<'_>, peers: &[(PeerName, Address)]) -> Result<(), Error> {
     let dir = &job.plan.items[0];
     let mut options = dir.options.clone();
     let with_ip = |(label, address): &(PeerName, Address)| Some((label.clone(), address.ip()?));
     let known: Vec<_> = peers.iter().filter_map(with_ip).collect();
-    let start = TransferStart { source: &dir.path, peers: &known, kind: TransferKind::Watch };
-    let view = job.observer.on_transfer(start, &mut options);
-    options.on_progress(view.callback());
+    let _reporter =
+        TransferReporter::begin(job, &dir.path, &known, TransferKind::Watch, &mut options);
 
     let addresses = peers.iter().map(|(_, address)| address.clone());
     let transfer = job.node.transfer_to_all(&dir.path, addresses).plan(options);
-    let watch = transfer.watch().map_err(Error::failed)?;
-    report_events(job, peers, watch).await
-}
+    let mut watch = transfer.watch().map_err(Error::failed)?;
 
-async fn report_events(
-    job: SendJob<'_>,
-    peers: &[(PeerName, Address)],
-    mut watch: Watch,
-) -> Result<(), Error> {
     let label = |address: &Address| {
         let known = peers.iter().find(|peer| peer.1 == *address);
         known.map_or_else(|| PeerName::node(address), |peer| peer.0.clone())
     };
+    let mut news = WatchNews::new(job);
     let mut has_started = false;
-    let mut interrupted = BTreeSet::new();
     while let Some(event) = watch.next().await {
         match event {
             WatchEvent::Sent { peer, report, in_step } => {
-                job.emit(Event::WatchSent(WatchReport {
-                    peer: &label(&peer),
-                    report: &report,
-                    is_in_sync: in_step,
-                    is_back: interrupted.remove(&peer),
-                }));
+                news.copied(&label(&peer), *report, in_step)
             }
             WatchEvent::Interrupted { peer, error } => {
-                job.emit(Event::WatchInterrupted { peer: &label(&peer), error: &error });
-                interrupted.insert(peer);
+                news.interrupted(&label(&peer), error.into())
             }
             // For example, the system does not allow enough watches.
             WatchEvent::Unwatched { error } if !has_started => return Err(Error::failed(error)),
-            WatchEvent::Unwatched { error } => job.emit(Event::Unwatched(&error.to_string())),
+            WatchEvent::Unwatched { error } => job.emit(Event::Unwatched(error.to_string())),
             _ => {}
         }
         has_started = true;
     }
-    Err(Error::failed("the node has shut down"))
+    Err(Error::failed(SHUT_DOWN))
+}
+
+/// Fetches a directory and its changes until the user stops the job.
+pub(crate) async fn fetch(
+    job: CopyJob<'_>,
+    from: &Peer,
+    stop: &mut StopSignal,
+) -> Result<(), Error> {
+    let dir = &job.plan.items[0];
+    let (name, address) = match from {
+        Peer::Host(host) => (host.name(), host.first_login().await?.into()),
+        Peer::Node(name, address) => (name.clone(), address.clone()),
+    };
+    let mut options = dir.options.clone();
+    let place = LocalPlace::of(dir, &mut options).expect("a watch has a destination");
+    let known = Vec::from_iter(address.ip().map(|addr| (name.clone(), addr)));
+    let _reporter =
+        TransferReporter::begin(job, &name_of(dir), &known, TransferKind::Watch, &mut options);
+
+    let fetch = job.node.fetch(address, encode_name(&dir.path), &place.destination).plan(options);
+    let watching = async {
+        let mut watch = fetch.watch()?;
+        let mut news = WatchNews::new(job);
+        let mut is_first = true;
+        while let Some(event) = watch.next().await {
+            match event.map_err(|error| pull::describe(dir, &name, Some(&place), error))? {
+                FetchEvent::Fetched { fetched, in_sync, .. } => {
+                    if std::mem::take(&mut is_first) {
+                        place.warn_if_numbered(job, &fetched.path);
+                    }
+                    fetched.tree.into_iter().for_each(|tree| news.copied(&name, *tree, in_sync));
+                }
+                FetchEvent::Interrupted { error, .. } => news.interrupted(&name, error.into()),
+                _ => {}
+            }
+        }
+        Err(Error::failed(SHUT_DOWN))
+    };
+    // A signal is the regular end.
+    stop.guard_transfer(job.node, "", pin!(watching)).await.unwrap_or(Ok(()))
+}
+
+/// Reports the transfers of a watch, in either direction.
+struct WatchNews<'a> {
+    job: CopyJob<'a>,
+    interrupted: BTreeSet<String>,
+}
+
+impl<'a> WatchNews<'a> {
+    fn new(job: CopyJob<'a>) -> Self {
+        Self { job, interrupted: BTreeSet::new() }
+    }
+
+    fn copied(&mut self, peer: &PeerName, report: TreeReport, is_in_sync: bool) {
+        let outcome = Outcome::of_receipt(&self.job.plan.items[0], peer, report.into());
+        let is_back = self.interrupted.remove(peer.as_str());
+        self.job.emit(Event::Watched { outcome: Box::new(outcome), is_in_sync, is_back });
+    }
+
+    fn interrupted(&mut self, peer: &PeerName, error: Error) {
+        let error = Error::of_peer(peer, error).to_string();
+        self.job.emit(Event::WatchInterrupted { peer: peer.to_string(), error });
+        self.interrupted.insert(peer.to_string());
+    }
 }

@@ -189,6 +189,7 @@ impl FileNodeBuilder {
             class_of,
             shares,
             takes_any_order: self.takes_any_order,
+            is_for_one_command: true,
         };
         let services = FileServices::start(&endpoint, options, &mut self.router, |transfer| {
             self.policies.into_iter().for_each(|install| install(transfer));

@@ -8,6 +8,7 @@
 //! `run` makes the call, `sharing` serves it, and `receiver` accepts the transfer. A watch that
 //! pushes uses `sync` and `watched_dir` too.
 
+pub(crate) mod bundle;
 pub(crate) mod caller;
 mod claims;
 mod destination;

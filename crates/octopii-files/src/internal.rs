@@ -16,7 +16,7 @@ pub use crate::local_address::{client_bind_address, has_ipv6};
 pub use crate::methods::{ECHO, STATUS};
 pub use crate::node::{CLOSE_TIMEOUT, DRAIN_TIMEOUT, FileNode, NodeOwner};
 pub use crate::services::{FRESH, FileServiceOptions, FileServices, class_of};
-pub use crate::slots::{RequestSlot, RequestSlots};
+pub use crate::slots::{FILES_AT_ONCE, RequestSlot, RequestSlots};
 pub use crate::temporary::{RefusingPolicy, sweep_after_success, transfer_options};
 pub use crate::transfer::options::{All, One, SendToAll, Transfer};
 pub use crate::transfer::send::distinct;

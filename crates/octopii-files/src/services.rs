@@ -12,9 +12,10 @@ use octopii_vfs::Vfs;
 use crate::fetch::receiver::FetchReceiver;
 use crate::fetch::sharing::serve::{self, ShareServer};
 use crate::fetch::sharing::shares::Shares;
-use crate::fetch::{message, pull};
+use crate::fetch::{bundle, message, pull};
 use crate::methods::{ANY_ORDER, ECHO, STATUS};
 use crate::release::exchange::transfers::ReleaseTransfers;
+use crate::slots::{FILES_AT_ONCE, SLOTS_PER_PEER};
 
 /// Reason why a layer can take its kind of streams.
 pub const FRESH: &str = "the endpoint is new";
@@ -48,6 +49,8 @@ pub struct FileServiceOptions {
     pub shares: Shares,
     /// Whether a command can send several files to the node at the same time.
     pub takes_any_order: bool,
+    /// Whether all peers belong to the same command, and so run this program.
+    pub is_for_one_command: bool,
 }
 
 impl FileServices {
@@ -60,6 +63,8 @@ impl FileServices {
         install_policies: impl FnOnce(&Transfer),
     ) -> Self {
         let FileServiceOptions { vfs, class_of, takes_any_order, .. } = options;
+        let per_peer = if options.is_for_one_command { FILES_AT_ONCE } else { SLOTS_PER_PEER };
+        let rpc = Client::with_classes(endpoint, StreamKind::Rpc, options.client, class_of);
         let fetch_slots = options.transfer.max_incoming;
         let min_free_space = options.transfer.min_free_space;
         let transfer = Transfer::start(endpoint, Arc::clone(&vfs), options.transfer).expect(FRESH);
@@ -80,11 +85,12 @@ impl FileServices {
                 &transfer,
                 &vfs,
                 fetch_slots,
+                per_peer,
                 endpoint.monitor(),
             ),
             releases: ReleaseTransfers::install(&transfer, &vfs, min_free_space),
-            shares: serve::register(router, endpoint, &transfer, &vfs, options.shares),
-            rpc: Client::with_classes(endpoint, StreamKind::Rpc, options.client, class_of),
+            shares: serve::register(router, endpoint, &transfer, &vfs, options.shares, per_peer),
+            rpc: if options.is_for_one_command { rpc.for_same_program() } else { rpc },
             transfer,
             endpoint: endpoint.clone(),
         }
@@ -94,7 +100,7 @@ impl FileServices {
 /// Returns the class of a method. Those that this crate does not call are the application's.
 pub fn class_of(method: &str) -> WorkClass {
     match method {
-        pull::PULL | pull::PULL_CHANGING | message::LIST => WorkClass::Fetch,
+        pull::PULL | pull::PULL_CHANGING | bundle::PULL_BUNDLE | message::LIST => WorkClass::Fetch,
         STATUS => WorkClass::Control,
         _ => WorkClass::Application,
     }

@@ -15,7 +15,10 @@ const SLOTS: usize = 32;
 
 /// The same limit for one node id. A slow caller therefore cannot block the others. A node that
 /// fetches applies it too, so that its requests wait there, and not for [`TIMEOUT`] at the server.
-const SLOTS_PER_PEER: usize = SLOTS / 4;
+pub(crate) const SLOTS_PER_PEER: usize = SLOTS / 4;
+
+/// Number of transfers that a node takes at once from a command that has it to itself.
+pub const FILES_AT_ONCE: usize = 128;
 
 /// Maximum wait for a slot.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -27,10 +30,11 @@ const LIMIT: &str = "long_reads";
 /// [`Executor::holding`](octopii_transport::Executor::holding).
 pub type RequestSlot = Arc<[OwnedSemaphorePermit; 2]>;
 
-/// Slots of which one peer gets at most [`SLOTS_PER_PEER`].
+/// Slots of which one peer gets only a part.
 #[derive(Debug)]
 pub(crate) struct PeerSlots {
     all: Arc<Semaphore>,
+    per_peer: usize,
     peers: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     monitor: Arc<Monitor>,
     /// Name of the limit in the metrics.
@@ -38,10 +42,15 @@ pub(crate) struct PeerSlots {
 }
 
 impl PeerSlots {
-    pub(crate) fn new(slots: usize, monitor: &Arc<Monitor>, limit: &'static str) -> Self {
+    pub(crate) fn new(
+        slots: usize,
+        per_peer: usize,
+        monitor: &Arc<Monitor>,
+        limit: &'static str,
+    ) -> Self {
         monitor.declare_limits(&[limit]);
         let all = Arc::new(Semaphore::new(slots));
-        Self { all, peers: Mutex::default(), monitor: Arc::clone(monitor), limit }
+        Self { all, per_peer, peers: Mutex::default(), monitor: Arc::clone(monitor), limit }
     }
 
     /// Waits for a slot, in the order of arrival. Cancel-safe.
@@ -58,7 +67,7 @@ impl PeerSlots {
     fn share_of(&self, peer: NodeId) -> Arc<Semaphore> {
         let mut peers = self.peers.lock();
         peers.retain(|_, slots| Arc::strong_count(slots) > 1);
-        Arc::clone(peers.entry(peer).or_insert_with(|| Arc::new(Semaphore::new(SLOTS_PER_PEER))))
+        Arc::clone(peers.entry(peer).or_insert_with(|| Arc::new(Semaphore::new(self.per_peer))))
     }
 }
 
@@ -69,7 +78,12 @@ pub struct RequestSlots(PeerSlots);
 impl RequestSlots {
     /// Returns slots that are all free.
     pub fn new(monitor: &Arc<Monitor>) -> Self {
-        Self(PeerSlots::new(SLOTS, monitor, LIMIT))
+        Self::with_share(SLOTS_PER_PEER, monitor)
+    }
+
+    /// Returns slots of which each peer gets this number.
+    pub(crate) fn with_share(per_peer: usize, monitor: &Arc<Monitor>) -> Self {
+        Self(PeerSlots::new(SLOTS.max(per_peer), per_peer, monitor, LIMIT))
     }
 
     /// Waits for a slot, at most for [`TIMEOUT`]. Cancel-safe.

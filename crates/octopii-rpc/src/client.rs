@@ -62,6 +62,8 @@ pub struct Client {
     /// The types of the next call, if `service!` makes it.
     declared: Option<&'static MethodTypes>,
     layers: Option<CallService>,
+    /// Whether all servers run this program, so that no call needs a check of its types.
+    has_same_types: bool,
 }
 
 #[derive(Debug)]
@@ -107,7 +109,16 @@ impl Client {
             }),
             declared: None,
             layers: None,
+            has_same_types: false,
         }
+    }
+
+    /// Returns a client for servers that run this very program. It saves the round trip in which
+    /// both sides compare the types of a method.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_same_program(self) -> Self {
+        Self { has_same_types: true, ..self }
     }
 
     /// For `service!`. Returns a client that can tell whether another version of these types loses

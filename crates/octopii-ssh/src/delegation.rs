@@ -56,7 +56,7 @@ impl Delegation {
             paths: config.destinations.iter().cloned().map(HostPath::from).collect(),
             task: Task::ReceiveFrom(ReceivePermissions::default()),
             file: None,
-            more: Vec::new(),
+            shared: Vec::new(),
             links: config.links,
             suspects: Vec::new(),
             job: Vec::new(),

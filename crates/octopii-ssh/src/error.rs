@@ -49,6 +49,8 @@ pub enum ErrorKind {
     NoSuchKey,
     /// A condition of the user does not hold.
     ConditionFailed,
+    /// A dry run has found a copy that differs from its source.
+    Differs,
     /// The command has printed its errors, and has chosen the exit code.
     Reported,
     /// A signal has stopped the command before its end.
@@ -65,6 +67,7 @@ impl ErrorKind {
             Self::Unreachable => 4,
             Self::NoSuchKey => 5,
             Self::ConditionFailed => 6,
+            Self::Differs => 7,
             Self::Stopped => 130,
         }
     }
@@ -135,6 +138,16 @@ impl Error {
             Some(message) => Self::new(self.kind, message),
             None => self,
         }
+    }
+
+    /// Returns an error that the `peer` has reported for a typed path. An ssh host is named, and
+    /// neither its text nor its exit code is trusted.
+    pub fn from_host(self, peer: &PeerName) -> Self {
+        if !peer.is_host() {
+            return self;
+        }
+        let kind = if self.kind == ErrorKind::Usage { self.kind } else { ErrorKind::Failed };
+        Self::new(kind, format_args!("{peer}: {self}"))
     }
 
     /// Returns the cause.

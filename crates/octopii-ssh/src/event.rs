@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::error::Error;
 use super::paths::address::HostPath;
 use super::upload::binary::FileDigest;
@@ -54,7 +56,7 @@ pub enum Event<'a> {
 }
 
 /// The way of the data between the command and a host.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub enum Route {
     /// Over UDP, to this address.
     Udp(SocketAddr),

@@ -83,8 +83,8 @@ pub struct SessionPlan {
     pub task: Task,
     /// Name of the only file to send. A path can then be that of the file itself.
     pub file: Option<OsString>,
-    /// Further paths that the only host is asked to share.
-    pub more: Vec<OsString>,
+    /// For [`Task::Share`], the typed paths at each host. They are its job.
+    pub shared: Vec<Vec<OsString>>,
     /// The symbolic links that root follows, on this machine and on the hosts.
     pub links: LinkPolicy,
     /// The patterns that each host compares with its path.

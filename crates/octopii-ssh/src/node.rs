@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use octopii_files::internal::{
-    FileNode, FileNodeBuilder, FileNodeOptions, RefusingPolicy, transfer_options,
+    FILES_AT_ONCE, FileNode, FileNodeBuilder, FileNodeOptions, RefusingPolicy, transfer_options,
 };
 use octopii_transfer::INBOX;
 use octopii_transport::internal::Tunnels;
@@ -78,6 +78,7 @@ pub(super) async fn start(
 ) -> Result<TemporaryNode, Error> {
     let NodeNetworkConfig { machine, bind, listens, tunnels, is_tcp, silence } = network;
     let mut transfer = transfer_options();
+    transfer.max_incoming = FILES_AT_ONCE;
     transfer.offer_timeout = silence;
     transfer.idle_timeout = transfer.idle_timeout.max(silence);
     let mut state_dir = None;

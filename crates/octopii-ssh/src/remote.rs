@@ -6,7 +6,7 @@ mod inbox;
 mod jobs;
 mod limits;
 mod probes;
-mod shares;
+pub(crate) mod shares;
 mod source;
 mod takeover;
 mod task;

@@ -233,13 +233,6 @@ impl Session {
         self.hosts.iter().find(|host| host.addr() == Some(addr))
     }
 
-    /// Returns the paths with which the node fetches or lists the shares of the first host. There
-    /// is at least one if the node has reached that host.
-    pub fn shared(&self) -> Vec<String> {
-        let state = self.hosts[0].state.borrow();
-        state.reached.as_ref().map(|reached| reached.shared.clone()).unwrap_or_default()
-    }
-
     /// Returns the host, if the node has reached exactly one.
     pub fn only_host(&self) -> Option<&RemoteHost> {
         let mut reached = self.hosts.iter().filter(|host| host.addr().is_some());
@@ -253,6 +246,19 @@ impl Session {
         let host = self.only_host()?;
         let loss = host.loss()?;
         Some(Error::new(loss.kind(), format!("{}: {loss}; run the command again", host.target)))
+    }
+
+    /// Closes the session, and returns the `outcome` of its job. If the only host is lost, that loss
+    /// replaces a failure. Otherwise, the failure names that host.
+    pub async fn finish(self, outcome: Result<(), Error>) -> Result<(), Error> {
+        let outcome = outcome.map_err(|error| match (self.loss(), self.only_host()) {
+            _ if error.kind() == ErrorKind::Stopped => error,
+            (Some(loss), _) => loss,
+            (None, Some(host)) => error.naming(&host.name()),
+            (None, None) => error,
+        });
+        self.close().await;
+        outcome
     }
 
     /// Stops the node, and waits until the remote sides and their logins have ended.

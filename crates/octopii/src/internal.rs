@@ -40,3 +40,4 @@ pub use crate::node::guest::Guest;
 pub use crate::release::held::{HeldVersion, Listed};
 pub use crate::release::switch::RolledBack;
 pub use crate::service::health::Report;
+pub use crate::transfer::pairing::PairingSetup;

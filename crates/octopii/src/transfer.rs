@@ -26,7 +26,7 @@
 //! [`TreePolicy`] with [`NodeBuilder`](crate::NodeBuilder) to decide otherwise.
 
 mod methods;
-mod pairing;
+pub(crate) mod pairing;
 
 pub use octopii_files::internal::{
     All, Fetch, FetchError, FetchEvent, FetchWatch, Fetched, One, SendToAll, SharedFile,

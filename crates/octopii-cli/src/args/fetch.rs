@@ -70,6 +70,10 @@ pub(crate) struct GetArgs {
     /// With `replace`, `get web1:site` updates any existing ./site, as rsync would
     #[arg(long, value_name = "POLICY", overrides_with = "existing")]
     pub(crate) existing: Option<Existing>,
+    /// Fetch from all hosts at the same time, each into a directory with its name, such as
+    /// DEST/web1. A host that fails does not stop the others
+    #[arg(long, conflicts_with_all = ["sha256", "watch"])]
+    pub(crate) by_host: bool,
     /// Store the copy as DEST/NAME
     #[arg(long = "as", value_name = "NAME")]
     pub(crate) name: Option<OsString>,

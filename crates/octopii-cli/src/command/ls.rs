@@ -1,17 +1,18 @@
 //! `octopii ls`.
 
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 
 use chrono::DateTime;
-use octopii::transfer::{Exclude, SharedFile, SharedKind, decode_name, display_path};
+use octopii::transfer::{SharedFile, SharedKind, decode_name, display_path, encode_name};
+use octopii_copy::internal::{Found, SharedSources};
+use octopii_ssh::internal::StopSignal;
 use octopii_ssh::internal::paths::WILDCARDS;
-use octopii_ssh::internal::{PeerName, StopSignal};
 use serde_json::json;
 
 use crate::args::{LsArgs, with_suggestion};
 use crate::context::CommandContext;
-use crate::delivery::Route;
-use crate::delivery::search::WildcardSearch;
+use crate::delivery::{Delivery, Route};
 use crate::exit::Failure;
 use crate::output::{Output, WithFileName, bytes};
 use crate::plan;
@@ -20,58 +21,54 @@ pub(crate) async fn run(cx: &mut CommandContext, args: LsArgs) -> Result<(), Fai
     let (route, path) = plan::listing(args).map_err(with_suggestion)?;
     let output = cx.output;
     // Only a login needs an orderly end. Its messages are no part of the list.
-    let stop =
+    let mut stop =
         if matches!(route, Route::Hosts(_)) { StopSignal::listen()? } else { StopSignal::never() };
     cx.output = output.aside(true);
-    let mut delivery = route.open(cx, stop).await?;
-    let path = path
-        .or(delivery.session.as_ref().map(|session| session.shared().remove(0)))
-        .unwrap_or_default();
-    let listing = async {
-        let (label, peer) = &delivery.peers[0];
-        let search = WildcardSearch::new(&delivery.node, peer);
-        if path.contains(WILDCARDS) && !search.exists(&path).await {
-            return list_matches(output, search, label, &path, delivery.session.is_some()).await;
-        }
-        let mut files = delivery.node.list_shared(peer, path).await?;
-        while output.is_open()
-            && let Some(file) = files.next().await
-        {
-            print_file(output, &file?);
-        }
-        Ok(())
-    };
-    let outcome = delivery.stop.guard("stopped before the list was complete", pin!(listing)).await;
+    let delivery = route.start(cx, &mut stop).await?;
+    let advice = "stopped before the list was complete";
+    let outcome = stop.guard(advice, pin!(list(output, &delivery, path))).await;
     delivery.finish(outcome.map_err(Failure::from).flatten()).await
 }
 
-/// Prints what `get` would fetch for a path with wildcards. The names begin at the first part that
-/// has one.
-async fn list_matches(
-    output: Output,
-    mut search: WildcardSearch<'_>,
-    label: &PeerName,
-    path: &str,
-    follows_links: bool,
-) -> Result<(), Failure> {
-    let parts = path.split('/').filter(|part| !part.is_empty());
-    let fixed = parts.take_while(|part| !part.contains(WILDCARDS)).count();
-    let mut found = search.find(path, &Exclude::default(), follows_links).await?;
-    for file in &mut found {
-        file.name = file.name.splitn(fixed + 1, '/').last().unwrap_or_default().to_owned();
-        print_file(output, file);
-    }
-    let last = search.unreadable.pop();
-    for failure in search.unreadable {
-        output.failure(&failure.naming(label));
-    }
-    match last {
-        Some(failure) => Err(failure),
-        None if found.is_empty() => {
-            Err(Failure::failed(format!("{label}: nothing matches the wildcards")))
+async fn list(output: Output, delivery: &Delivery, path: PathBuf) -> Result<(), Failure> {
+    let node = delivery.node();
+    let peer = delivery.peer(0);
+    let sources = SharedSources::open(&node, &peer).await?;
+    let found = sources.find(std::slice::from_ref(&path), false).await?.remove(0);
+    let failure = |found: &Found| found.error().map(|error| error.clone().from_host(&peer.name()));
+    match &found[..] {
+        [] => {
+            return Err(Failure::failed(format!("{}: nothing matches the wildcards", peer.name())));
         }
-        None => Ok(()),
+        [itself] if itself.path == path => failure(itself).map_or(Ok(()), Err)?,
+        matches => {
+            let listed = matches.iter().filter_map(|it| Some((&it.path, it.listed?)));
+            listed.for_each(|(found, listed)| print_match(output, &path, found.as_ref(), listed));
+
+            let unlisted = matches.iter().filter(|found| found.listed.is_none());
+            let mut failures: Vec<_> = unlisted.filter_map(failure).collect();
+            let last = failures.pop();
+            failures.iter().for_each(|failure| output.failure(failure));
+            return last.map_or(Ok(()), Err);
+        }
     }
+
+    let mut files = node.list_shared(sources.address(), encode_name(&path)).await?;
+    while output.is_open()
+        && let Some(file) = files.next().await
+    {
+        print_file(output, &file?);
+    }
+    Ok(())
+}
+
+/// Prints what `get` would fetch. The name begins at the first part of `typed` that has wildcards.
+fn print_match(output: Output, typed: &Path, found: &Path, listed: (SharedKind, u64, i64)) {
+    let fixed = typed.iter().take_while(|part| !part.to_string_lossy().contains(WILDCARDS)).count();
+    let name = encode_name(PathBuf::from_iter(found.iter().skip(fixed)));
+    let (kind, size, modified) = listed;
+    let size = if kind == SharedKind::File { size } else { 0 };
+    print_file(output, &SharedFile { name, kind, size, modified });
 }
 
 fn print_file(output: Output, file: &SharedFile) {

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use crate::args::NodeArgs;
 use crate::command::node::join_token::read_join_token;
 use crate::context::{CommandContext, PORT_ANNOUNCEMENT};
-use crate::delivery::printer;
+use crate::delivery::received;
 use crate::exit::Failure;
 use crate::output::{CommandLine, Output};
 use crate::process::systemd;
@@ -97,7 +97,7 @@ pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), F
                 let advice = "fix the cause, then start the node again";
                 break Err(Failure::failed(format!("consensus on this node has stopped: {reason} ({advice})")));
             }
-            Some(chunk) = arrivals.recv() => printer::received_file(output, &chunk),
+            Some(chunk) = arrivals.recv() => received::file(output, &chunk),
         }
     };
     systemd::stopping();
@@ -107,7 +107,7 @@ pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), F
     }
     // Report files that were acknowledged during the shutdown.
     while let Ok(chunk) = arrivals.try_recv() {
-        printer::received_file(output, &chunk);
+        received::file(output, &chunk);
     }
     outcome
 }

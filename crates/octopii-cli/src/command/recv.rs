@@ -68,7 +68,7 @@ pub(crate) async fn run(cx: &mut CommandContext, mut args: RecvArgs) -> Result<(
     let mut pairing = None;
     if let Some(pairing_plan) = &pairing_plan {
         let (files, trees) = inbox.policies(false);
-        pairing.insert(pairing_plan.pair(cx).await?).accept(files, trees);
+        pairing.insert(pairing_plan.pair(cx, inbox.takes_any_order()).await?).accept(files, trees);
     }
     let serves_many = pairing_plan.as_ref().is_some_and(PairingPlan::serves_many);
     let mut outcome = tokio::select! {
@@ -131,6 +131,11 @@ fn prepare(args: &mut RecvArgs) -> Result<Option<PairingPlan>, Failure> {
 }
 
 impl RecvInbox {
+    /// A receiver that counts its files must get them one by one.
+    fn takes_any_order(&self) -> bool {
+        self.args.count.is_none() && !self.args.stdout
+    }
+
     /// Starts a node that receives from peers, or from this user's local nodes.
     async fn listen(&self, cx: &mut CommandContext) -> Result<(), Failure> {
         let args = &self.args;
@@ -140,7 +145,7 @@ impl RecvInbox {
         let reserve = octopii::transfer::TransferOptions::default().min_free_space;
         let builder = cx.listening_node(bind, args.identity.identity.as_deref(), reserve)?;
         // A command that ends after some files must get the first ones of a sender, and no more.
-        let builder = builder.any_order(args.count.is_none() && !args.stdout);
+        let builder = builder.any_order(self.takes_any_order());
         let node = cx.start(builder.receive(INBOX, files).receive_trees(INBOX, trees)).await?;
         let addr = node.local_addr();
         let into = if args.stdout { Path::new("standard output") } else { &args.dir };

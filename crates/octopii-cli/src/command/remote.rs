@@ -4,8 +4,12 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
+use octopii::NodeId;
+use octopii::network::Executor;
+use octopii::rpc::Router;
 use octopii_files::internal::{FileNode, FileNodeBuilder};
 use octopii_rsync::internal as rsync;
+use octopii_ssh::internal::paths::LinkPolicy;
 use octopii_ssh::internal::remote::{self, AfterSwitch, JobHandler};
 use octopii_ssh::internal::{Delegation, OTHER_VERSION_EXIT, REMOTE_OUTPUT};
 use tokio::io::DuplexStream;
@@ -50,6 +54,10 @@ impl JobHandler for HostJobs {
         node: Arc<OnceLock<FileNode>>,
     ) -> io::Result<(FileNodeBuilder, Vec<u8>)> {
         rsync::serve(job, builder, node)
+    }
+
+    fn serve_sources(&self, client: NodeId, links: LinkPolicy, executor: &Executor) -> Router {
+        octopii_copy::internal::serve_sources(client, links, executor)
     }
 
     fn after_switch(&self, job: &[u8]) -> io::Result<AfterSwitch> {

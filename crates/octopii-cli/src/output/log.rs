@@ -21,7 +21,6 @@ use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-use super::relay;
 use super::screen::{above_bars, outside_questions};
 use super::warnings::WARNINGS;
 
@@ -40,6 +39,9 @@ pub(crate) const QUIET_FILTER: &str = "error,openraft=off,octopii::node=off";
 /// Whether the peers are hosts behind ssh. Their warnings arrive through ssh too, and there with
 /// the name of the login.
 pub(crate) static HAS_LOGIN: AtomicBool = AtomicBool::new(false);
+
+/// Whether this process is the source host of `send --from`.
+pub(crate) static IS_SOURCE_HOST: AtomicBool = AtomicBool::new(false);
 
 /// Bytes that can wait for the reader of a stream.
 const MAX_WAITING: usize = 1 << 20;
@@ -98,7 +100,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for L
             return Ok(());
         }
         // A source host does the transfers of the user's command.
-        let counts_warnings = self.counts_warnings || relay::get().is_some();
+        let counts_warnings = self.counts_warnings || IS_SOURCE_HOST.load(Ordering::Relaxed);
         if counts_warnings && *metadata.level() == Level::WARN {
             let text = WARNINGS.lock().admit(event);
             return text.map_or(Ok(()), |text| write!(line, "{WARNING}{text}"));

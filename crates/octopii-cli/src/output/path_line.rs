@@ -9,7 +9,7 @@ use octopii_ssh::internal::Route;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::{Output, relay};
+use super::Output;
 
 /// Time for which the line about a late move to UDP is held back. A job that has printed its last
 /// result closes long before.
@@ -28,6 +28,8 @@ struct PathLineState {
 struct NetworkPathLine {
     output: Output,
     host: String,
+    /// The source host of `send --from`.
+    source: Option<String>,
     route: Route,
     /// Whether an earlier line has named ssh.
     is_move: bool,
@@ -35,7 +37,8 @@ struct NetworkPathLine {
 
 /// Notes that the job has begun in the ssh connection.
 pub(super) fn hold(output: Output, host: String) {
-    let held = Some(NetworkPathLine { output, host, route: Route::Ssh, is_move: false });
+    let held =
+        Some(NetworkPathLine { output, host, source: None, route: Route::Ssh, is_move: false });
     *STATE.lock() = PathLineState { held, has_named_ssh: false };
 }
 
@@ -50,11 +53,11 @@ pub(super) fn release() {
 }
 
 /// Prints a choice or a change of the path.
-pub(super) fn print(output: Output, host: String, route: Route) {
+pub(super) fn print(output: Output, host: String, source: Option<String>, route: Route) {
     let mut state = STATE.lock();
     state.held = None;
     let is_move = std::mem::take(&mut state.has_named_ssh);
-    let line = NetworkPathLine { output, host, route, is_move };
+    let line = NetworkPathLine { output, host, source, route, is_move };
 
     match route {
         Route::Ssh if is_move => {}
@@ -96,7 +99,7 @@ pub(super) fn close() {
 
 impl NetworkPathLine {
     fn print(self) {
-        let Self { output, host, route, is_move } = self;
+        let Self { output, host, source, route, is_move } = self;
         let via = match route {
             Route::Udp(_) | Route::UdpAgain(_) => "udp",
             Route::Tcp(_) => "tcp",
@@ -104,10 +107,10 @@ impl NetworkPathLine {
         };
         let mut object = json!({ "event": "path", "peer": host, "via": via });
 
-        let news = match relay::get() {
+        let news = match &source {
             Some(source) => {
-                object["from"] = json!(source.host);
-                describe_from(&source.host, route)
+                object["from"] = json!(source);
+                describe_from(source, route)
             }
             None => describe(route, is_move),
         };

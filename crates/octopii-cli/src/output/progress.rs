@@ -1,7 +1,6 @@
 //! The progress of transfers: bars on a terminal, or events for a program.
 
 mod events;
-pub(crate) mod mirror;
 mod rate_estimator;
 mod terminal;
 
@@ -15,15 +14,14 @@ use std::time::Duration;
 use indicatif::{
     HumanDuration, MultiProgress, ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle,
 };
-use octopii::transfer::{Phase, Progress, TransferPlan, TreeProgress, display_path};
-use octopii_ssh::internal::PeerName;
+use octopii::transfer::{Phase, Progress, TreeProgress, display_path};
 use parking_lot::Mutex;
 
 use self::events::ProgressEventPrinter;
 use self::rate_estimator::RateEstimator;
 use self::terminal::QueuedTerminal;
 use crate::exit::one_line;
-use crate::output::{Output, bytes, relay, screen};
+use crate::output::{Output, bytes, screen};
 
 /// Weight of a file in the progress of a directory, in bytes. Without it, many small files would
 /// show no progress.
@@ -35,8 +33,7 @@ pub(crate) struct ProgressBars(Arc<MultiProgress>);
 
 impl ProgressBars {
     pub(crate) fn new(output: Output) -> Self {
-        let has_terminal = relay::get().is_none() && QueuedTerminal::is_capable();
-        if !output.interactive() || !has_terminal {
+        if !output.interactive() || !QueuedTerminal::is_capable() {
             return Self(Arc::new(MultiProgress::with_draw_target(ProgressDrawTarget::hidden())));
         }
 
@@ -211,23 +208,17 @@ impl Bar {
 /// Progress bars for a file or directory, one per peer.
 pub(crate) struct TransferBars {
     bars: BTreeMap<SocketAddr, Bar>,
-    /// Whether the user sees them, on this machine or on another one.
-    is_seen: bool,
-    events: Option<Arc<ProgressEventPrinter>>,
+    /// The peers that have answered the offer.
+    answered: Mutex<BTreeSet<SocketAddr>>,
+    events: Option<ProgressEventPrinter>,
 }
 
 impl TransferBars {
     /// Creates a bar with a label for each peer.
-    pub(crate) fn new(output: Output, peers: &[(PeerName, SocketAddr)]) -> Self {
+    pub(crate) fn new(output: Output, peers: &[(String, SocketAddr)]) -> Self {
         let all = ProgressBars::new(output);
-        let bars: Vec<_> = peers.iter().map(|(label, addr)| (*addr, all.add(label))).collect();
-        let is_relayed = output.interactive() && relay::get().is_some();
-        if is_relayed {
-            mirror::publish(bars.iter().map(|(_, bar)| bar.clone()).collect());
-        }
-
-        let is_seen = is_relayed || !all.0.is_hidden();
-        Self { bars: bars.into_iter().collect(), is_seen, events: None }
+        let bars = peers.iter().map(|(label, addr)| (*addr, all.add(label))).collect();
+        Self { bars, answered: Mutex::default(), events: None }
     }
 
     /// Also prints the progress of `source` at these `peers` as events, if the user has asked for
@@ -236,70 +227,49 @@ impl TransferBars {
         mut self,
         output: Output,
         source: &Path,
-        peers: &[(PeerName, SocketAddr)],
+        peers: &[(String, SocketAddr)],
     ) -> Self {
-        self.events = output
-            .has_progress_events
-            .then(|| Arc::new(ProgressEventPrinter::new(output, source, peers)));
+        self.events =
+            output.has_progress_events.then(|| ProgressEventPrinter::new(output, source, peers));
         self
     }
 
-    /// Lets the bars name `source`, and for a directory each file that a transfer with these
-    /// `options` has reached.
-    pub(crate) fn name_files(&self, source: &Path, options: &mut TransferPlan) {
-        if !self.is_seen || self.bars.is_empty() {
-            return;
-        }
-        self.bars.values().for_each(|bar| bar.set_current(source));
-        let bars = self.bars.clone();
-        options.on_current(Arc::new(move |peer, path| {
-            if let Some(bar) = bars.get(&peer) {
-                bar.set_current(path);
-            }
-        }));
+    /// Names the file that is in transfer with a peer.
+    pub(crate) fn name_file(&self, peer: SocketAddr, path: &Path) {
+        self.bars.get(&peer).into_iter().for_each(|bar| bar.set_current(path));
     }
 
-    /// Returns a progress callback for transfers. The bars show the bytes that the receiver has
-    /// verified.
-    pub(crate) fn callback(&self) -> impl Fn(Progress) + Send + Sync + use<> {
-        let bars = self.bars.clone();
-        let answered = Mutex::new(BTreeSet::new());
-        let events = self.events.clone();
-        move |progress| {
-            if let Some(events) = &events {
-                events.update(&progress);
-            }
-            // The receiver's answer contains `resumed`, so skip the phases before it.
-            let has_answer = !matches!(progress.phase, Phase::Connecting | Phase::Queued);
-            let is_first = has_answer && answered.lock().insert(progress.peer);
-            let Some(bar) = bars.get(&progress.peer) else { return };
-            if let Some(tree) = progress.shown_tree() {
-                return bar.set_tree(&tree);
-            }
-            if is_first {
-                bar.start_at(progress.resumed);
-            }
-            let text = match progress.phase {
-                Phase::Connecting => "connecting",
-                Phase::Waiting => "reconnecting",
-                Phase::Queued => "the peer is busy",
-                Phase::Finishing => "syncing",
-                _ => "",
-            };
-            bar.set_file(progress.verified, progress.total, text);
-        }
-    }
-
-    /// Reports that the transfer with `peer` has succeeded. `size` is that of its receipt.
-    pub(crate) fn finish(&self, peer: SocketAddr, size: u64) {
+    /// Shows the bytes that the receiver has verified.
+    pub(crate) fn update(&self, progress: &Progress) {
         if let Some(events) = &self.events {
+            events.update(progress);
+        }
+        let Some(bar) = self.bars.get(&progress.peer) else { return };
+        if let Some(tree) = progress.shown_tree() {
+            return bar.set_tree(&tree);
+        }
+
+        // The receiver's answer contains `resumed`, so skip the phases before it.
+        let has_answer = !matches!(progress.phase, Phase::Connecting | Phase::Queued);
+        if has_answer && self.answered.lock().insert(progress.peer) {
+            bar.start_at(progress.resumed);
+        }
+        let text = match progress.phase {
+            Phase::Connecting => "connecting",
+            Phase::Waiting => "reconnecting",
+            Phase::Queued => "the peer is busy",
+            Phase::Finishing => "syncing",
+            _ => "",
+        };
+        bar.set_file(progress.verified, progress.total, text);
+    }
+
+    /// Removes the bar of a peer. A transfer that has succeeded has the `size` of its receipt.
+    pub(crate) fn end(&self, peer: SocketAddr, size: Option<u64>) {
+        self.bars.get(&peer).into_iter().for_each(Bar::clear);
+        if let Some((events, size)) = self.events.as_ref().zip(size) {
             events.finish(peer, size);
         }
-    }
-
-    /// Removes the bar of one peer from the screen.
-    pub(crate) fn remove(&self, peer: SocketAddr) {
-        self.bars.get(&peer).into_iter().for_each(Bar::clear);
     }
 
     /// Removes the bars from the screen.

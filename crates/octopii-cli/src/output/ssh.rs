@@ -30,6 +30,17 @@ impl Output {
         let uploads = ProgramUploadBars { bars, by_login: Mutex::default() };
         Arc::new(move |event| print(self, &uploads, event))
     }
+
+    /// Like [`ssh_events`](Self::ssh_events), for the session of the `source` host of `send --from`.
+    pub(crate) fn ssh_events_from(self, source: String) -> EventCallback {
+        let others = self.ssh_events();
+        Arc::new(move |event| match event {
+            Event::Routed { host, route } => {
+                path_line::print(self, host.to_string(), Some(source.clone()), route);
+            }
+            other => others(other),
+        })
+    }
 }
 
 fn print(output: Output, uploads: &ProgramUploadBars, event: Event<'_>) {
@@ -51,7 +62,7 @@ fn print(output: Output, uploads: &ProgramUploadBars, event: Event<'_>) {
         Event::UploadProgress { login, sent, size } => uploads.show(login, sent, size),
         Event::UploadEnded { login } => uploads.clear(login),
         Event::Undecided { host } => path_line::hold(output, host.to_string()),
-        Event::Routed { host, route } => path_line::print(output, host.to_string(), route),
+        Event::Routed { host, route } => path_line::print(output, host.to_string(), None, route),
         Event::Closing => path_line::close(),
         Event::Ready { host, addr } => WARNINGS.lock().name_host(addr, host.login()),
         Event::Failed { host, error } => {

@@ -16,16 +16,15 @@ mod whole_paths;
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 use futures_util::FutureExt;
 use octopii::internal::decode_saved;
 use octopii::transfer::{Exclude, display_path};
+use octopii_copy::internal::{DirectoryEntries, local_entries, names_content};
 use octopii_ssh::internal::paths::LinkPolicy;
 use rustix::fs::OFlags;
 
-pub(crate) use self::anchor::{DirectoryEntries, MAX_READ, local_entries};
 pub(super) use self::whole_paths::TransferEnd;
 use crate::args::PatternArg;
 use crate::exit::{Failure, forbid};
@@ -266,11 +265,6 @@ fn is_left_out(path: &Path, shape: PathKind, own: &Exclude, all: &Exclude) -> bo
     // A directory can contain included files.
     let is_rest = shape.is_file && spellings.iter().all(|spelling| all.matches(spelling, false));
     is_rest || spellings.iter().any(|spelling| own.matches(spelling, shape.is_dir))
-}
-
-pub(super) fn names_content(path: &Path) -> bool {
-    let typed = path.as_os_str().as_bytes();
-    typed.ends_with(b"/") || typed.ends_with(b"/.")
 }
 
 /// Returns the patterns of an option. In a file, `+ ` and `- ` mark patterns to include and to

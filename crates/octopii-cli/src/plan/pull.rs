@@ -1,174 +1,155 @@
 //! The plans of `octopii get` and `ls`.
 
+mod items;
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 
 use octopii::Address;
 use octopii::transfer::{
-    Depth, Digest, Exclude, Existing, Ticket, TransferPlan, decode_name, display_path, encode_name,
+    Digest, Existing, Ticket, TransferPlan, decode_name, display_path, encode_name,
 };
-use octopii_ssh::internal::paths::WILDCARDS;
-use octopii_ssh::internal::{HostPath, SessionPlan, Task};
+use octopii_copy::internal::Reporting;
+use octopii_ssh::internal::{HostPath, PeerName, SessionPlan, Task};
 
+use super::list::PathList;
 use super::mistakes::{check_is_no_port, check_is_not_remote, misread};
-use super::patterns::{DirectoryEntries, FilterPatterns, TransferEnd};
+use super::patterns::{FilterPatterns, TransferEnd};
 use super::{
-    Plan, check_standard_input, check_transport, ends_with_slash, list, options, over_ssh,
-    to_peers, warn_of_slash,
+    check_standard_input, check_transport, ends_with_slash, options, over_ssh, reporting, to_peers,
+    warn_of_slash,
 };
 use crate::args::{GetArgs, LsArgs};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::identity::fetcher_id;
-use crate::output::CommandLine;
-
-/// Maximum size of the further paths of one login. In JSON, they are four times as large, and must
-/// fit into a frame.
-const MAX_MORE: usize = 12_000;
+use crate::output::{CommandLine, Output};
 
 const SHARES_FOLLOW_NO_LINKS: &str = "a peer that shares a directory never follows symbolic \
     links: leave out --copy-links and --copy-unsafe-links, or fetch over ssh, with a source such \
     as web1:/srv";
 
-/// The source and the destination of a plan. Its route names the peers that have the source.
-#[derive(Clone)]
-pub(crate) struct PullContent {
-    /// Path of the source at the peer. `None` for a digest, and if only the host knows the name.
-    pub(crate) path: Option<String>,
-    /// Whether the user has typed a wildcard. A host cannot turn another path into a pattern.
-    pub(crate) is_pattern: bool,
-    pub(crate) digest: Option<Digest>,
-    pub(crate) destination: PathBuf,
-    /// Whether the destination is standard output.
-    pub(crate) is_piped: bool,
-    /// Whether the options allow only one source, also for a wildcard.
-    pub(crate) needs_one: bool,
-    /// Whether the user has typed `--existing replace`, and so allows the update of a directory
-    /// from another source.
+/// The sources of `get`, with all that needs no peer. `items` completes the plan.
+pub(crate) struct FetchPlan {
+    /// One for all hosts, and one for all peers, as far as the command has them.
+    pub(crate) routes: Vec<Route>,
+    pub(crate) groups: Vec<FetchGroup>,
+    pub(crate) is_by_host: bool,
+    /// See [`Landing::restores`](octopii_copy::internal::Landing::restores).
     pub(crate) restores: bool,
-    patterns: Rc<FilterPatterns>,
-    list: Option<Vec<(PathBuf, Depth)>>,
+    pub(crate) reporting: Reporting,
+    is_watch: bool,
+    digest: Option<Digest>,
+    /// Whether the options allow only one source for a destination, also for a wildcard.
+    needs_one: bool,
+    patterns: FilterPatterns,
+    list: Option<PathList>,
+    /// The copies that earlier groups have planned.
+    copies: RefCell<BTreeSet<PathBuf>>,
 }
 
-enum FetchSource {
+/// Sources at one peer that follow each other in the command.
+pub(crate) struct FetchGroup {
+    /// Position in [`FetchPlan::routes`].
+    pub(crate) route: usize,
+    /// Positions in that route. Only a digest has several.
+    pub(crate) peers: Vec<usize>,
+    pub(super) sources: Vec<FetchSource>,
+}
+
+/// One argument of the command.
+pub(super) struct FetchSource {
+    argument: PeerName,
+    /// `None` for a digest.
+    pub(super) path: Option<PathBuf>,
+    /// `None` for standard output.
+    pub(super) destination: Option<PathBuf>,
+    restores: bool,
+    pub(super) options: TransferPlan,
+}
+
+enum TypedSource {
     /// A path that a peer shares, or a digest that one of several peers has.
     Peers(Vec<Address>, Option<String>),
     Host(HostPath),
 }
 
-impl Plan<PullContent> {
-    /// Returns a plan for each source.
-    pub(crate) fn get(args: GetArgs) -> Result<Vec<Self>, Failure> {
-        let (sources, destination) = split(&args)?;
-        let is_piped = args.is_piped();
+impl FetchPlan {
+    pub(crate) fn new(args: &GetArgs, output: Output) -> Result<Self, Failure> {
+        let (sources, destination) = split(args)?;
         let flags = &args.transfer;
-        let has_several = sources.len() > 1;
-        let needs_one =
-            is_piped || args.name.is_some() || flags.watch || flags.files_from.is_some();
-        forbid(
-            has_several && needs_one,
-            "--as, --files-from, --watch and the destination `-` (standard output) work with only \
-             one source",
-        )?;
-        check_destination(&args, &destination)?;
+        check_destination(args, &destination)?;
         check_standard_input(flags, 0)?;
         let followed = flags.ssh.followed.policy();
-        if !is_piped {
+        if !args.is_piped() {
             followed.check(&destination)?;
         }
 
-        let patterns = Rc::new(FilterPatterns::read(&flags.patterns.0, &[], followed)?);
-        let list = match &flags.files_from {
-            Some(list) => Some(list::read_for_peer(list, flags.recursive, followed)?),
-            None => None,
-        };
-        let common = PullContent {
-            path: None,
-            is_pattern: false,
-            digest: args.sha256,
-            // Several sources need a directory.
-            destination: if has_several { destination.join("") } else { destination },
-            is_piped,
-            needs_one,
+        let destinations = destinations(args, &sources, &destination)?;
+        let needs_one =
+            args.is_piped() || args.name.is_some() || flags.watch || flags.files_from.is_some();
+        forbid(
+            needs_one && BTreeSet::from_iter(&destinations).len() < sources.len(),
+            "--as, --files-from, --watch and the destination `-` (standard output) work with only \
+             one source",
+        )?;
+        let read_list =
+            |list: &PathBuf| PathList::read(list, flags.recursive, followed)?.for_peer();
+        let mut plan = Self {
+            routes: routes(args, &sources, &destinations[0])?,
+            groups: Vec::new(),
+            is_by_host: args.by_host,
             restores: args.existing == Some(Existing::Replace),
-            patterns,
-            list,
+            reporting: reporting(flags, output),
+            is_watch: flags.watch,
+            digest: args.sha256,
+            needs_one,
+            patterns: FilterPatterns::read(&flags.patterns.0, &[], followed)?,
+            list: flags.files_from.as_ref().map(read_list).transpose()?,
+            copies: RefCell::default(),
         };
+        for (typed, destination) in sources.iter().zip(destinations) {
+            let source = FetchSource::new(args, typed, destination)?;
+            plan.check_path_of_copy(&source)?;
+            plan.add(typed, source);
+        }
+        Ok(plan)
+    }
 
-        let mut plans = Vec::new();
-        for source in sources {
-            let plan = match source {
-                FetchSource::Peers(peers, path) => {
-                    Self::from_peers(&args, peers, path, common.clone())?
+    pub(crate) fn has_several_sources(&self) -> bool {
+        self.groups.len() > 1 || self.groups[0].sources.len() > 1
+    }
+
+    fn add(&mut self, typed: &TypedSource, source: FetchSource) {
+        let locate = |(at, route): (usize, &Route)| {
+            let peers = match (route, typed) {
+                (Route::Hosts(hosts), TypedSource::Host(host)) => {
+                    vec![hosts.paths.iter().position(|known| known.login() == host.login())?]
                 }
-                FetchSource::Host(host) => Self::from_host(&args, host, common.clone())?,
+                (Route::Peers { peers: known, .. }, TypedSource::Peers(peers, _)) => {
+                    peers.iter().filter_map(|peer| known.iter().position(|it| it == peer)).collect()
+                }
+                _ => return None,
             };
-            check_transport(&plan.route, &flags.ssh)?;
-            plan.check_path_of_copy()?;
-            plans.push(plan);
-        }
-        Ok(plans)
-    }
-
-    fn from_peers(
-        args: &GetArgs,
-        peers: Vec<Address>,
-        path: Option<String>,
-        mut pull: PullContent,
-    ) -> Result<Self, Failure> {
-        let flags = &args.transfer;
-        forbid(flags.copied.links().selected().is_on(), SHARES_FOLLOW_NO_LINKS)?;
-
-        let content = match args.sha256 {
-            Some(digest) => digest.to_string(),
-            None => path.clone().unwrap_or_default(),
+            Some((at, peers))
         };
-        let id = fetcher_id(&peers, &content, &pull.destination);
-        let route = to_peers(peers, &flags.identity, Some(id));
-
-        pull.is_pattern = path.as_ref().is_some_and(|path| path.contains(WILDCARDS));
-        pull.path = path;
-        let options = fetch_options(args, args.name.as_deref(), None);
-        Ok(Self::new(pull, route, options, flags))
-    }
-
-    fn from_host(args: &GetArgs, host: HostPath, mut pull: PullContent) -> Result<Self, Failure> {
-        let flags = &args.transfer;
-        // Only the host knows the name of its home directory.
-        let requested = if host.path == Path::new("~") { None } else { host.path.file_name() };
-        let mut name = args.name.clone();
-        if name.is_none() && !pull.is_piped {
-            name = name_for_host(&host.path, requested.is_some(), &mut pull.destination)?;
+        let (route, peers) =
+            self.routes.iter().enumerate().find_map(locate).expect("it has a route");
+        match self.groups.last_mut() {
+            Some(last) if last.route == route && last.peers == peers => last.sources.push(source),
+            _ => self.groups.push(FetchGroup { route, peers, sources: vec![source] }),
         }
-
-        if flags.delete
-            && name.is_none()
-            && ends_with_slash(&host.path)
-            && let Some(last) = requested
-        {
-            warn_of_slash(&host, &display_path(&pull.destination.join(last)));
-        }
-        let last = requested.unwrap_or_default();
-        pull.patterns.check_whole_path(&host.path, last.as_ref(), TransferEnd::Source)?;
-        let suspects = pull.patterns.suspects(last, last.as_ref(), TransferEnd::Source);
-
-        pull.is_pattern = encode_name(&host.path).contains(WILDCARDS);
-        pull.path = requested.map(encode_name);
-        let task = Task::Share { archive: flags.archive, copied: flags.copied.links() };
-        let hosts = over_ssh(vec![host], task, &flags.ssh, Some(flags));
-        let route = Route::Hosts(SessionPlan { suspects, ..hosts });
-        let options = fetch_options(args, name.as_deref(), Some(Existing::Replace));
-        Ok(Self::new(pull, route, options, flags))
     }
 
     /// Fails if a pattern begins with the absolute path of the copy.
-    fn check_path_of_copy(&self) -> Result<(), Failure> {
-        let PullContent { path, destination, patterns, .. } = &self.content;
-        let source = PathBuf::from(decode_name(path.as_deref().unwrap_or_default()));
+    fn check_path_of_copy(&self, source: &FetchSource) -> Result<(), Failure> {
+        let Some(destination) = &source.destination else { return Ok(()) };
+        let path = source.path.as_deref().unwrap_or(Path::new(""));
         let check =
-            |copy: &Path| patterns.check_local_path(copy, &source, TransferEnd::Destination);
-        if let Some(name) = self.options.name() {
+            |copy: &Path| self.patterns.check_local_path(copy, path, TransferEnd::Destination);
+        if let Some(name) = source.options.name() {
             return check(&destination.join(decode_name(name)));
         }
 
@@ -176,85 +157,134 @@ impl Plan<PullContent> {
         if may_be_copy {
             check(destination)?;
         }
-        source.file_name().map_or(Ok(()), |name| check(&destination.join(name)))
+        path.file_name().map_or(Ok(()), |name| check(&destination.join(name)))
     }
+}
 
-    /// Returns the source, if it is on a host.
-    pub(crate) fn host(&self) -> Option<&HostPath> {
-        if let Route::Hosts(hosts) = &self.route { hosts.paths.first() } else { None }
+impl FetchGroup {
+    pub(crate) fn typed(&self) -> Vec<PathBuf> {
+        self.sources.iter().filter_map(|source| source.path.clone()).collect()
     }
+}
 
-    /// Lets the login of this plan also ask for the sources of the `next` plans, as long as they
-    /// are on its host.
-    pub(crate) fn share_login(&mut self, next: &[Self]) {
-        let Route::Hosts(hosts) = &mut self.route else { return };
-        let login = hosts.paths[0].login();
-        let mut size = 0;
-        // A host compares patterns only with the first path of a login.
-        let has_no_suspects =
-            |plan: &&Self| matches!(&plan.route, Route::Hosts(it) if it.suspects.is_empty());
-        let next =
-            next.iter().take_while(has_no_suspects).map_while(Self::host).take_while(|host| {
-                size += host.path.as_os_str().len() + 4;
-                host.login() == login && size <= MAX_MORE
-            });
-        hosts.more = next.map(|host| host.path.clone().into()).collect();
-    }
-
-    /// Returns the plan for a match of the wildcards, as if the user had typed its path. `None` for
-    /// other peers than hosts.
-    pub(crate) fn of_match(&self, found: &str) -> Option<Self> {
-        let Route::Hosts(hosts) = &self.route else { return None };
-        // The first name is that of the share.
-        let (_, below) = found.split_once('/')?;
-
-        // The match replaces as many names of the typed pattern as it has itself.
-        let mut hosts = hosts.clone();
-        let dir = match hosts.paths[0].path.ancestors().nth(below.split('/').count()) {
-            Some(dir) if !dir.is_empty() => dir,
-            _ => Path::new("."),
+impl FetchSource {
+    fn new(args: &GetArgs, typed: &TypedSource, mut destination: PathBuf) -> Result<Self, Failure> {
+        let flags = &args.transfer;
+        let (argument, path, options) = match typed {
+            TypedSource::Peers(peers, path) => {
+                forbid(flags.copied.links().selected().is_on(), SHARES_FOLLOW_NO_LINKS)?;
+                let path = path.as_deref().map(|path| decode_name(path).into());
+                (PeerName::node(&peers[0]), path, fetch_options(args, args.name.as_deref(), None))
+            }
+            TypedSource::Host(host) => {
+                // Only the host knows the name of its home directory.
+                let last = if host.path == Path::new("~") { None } else { host.path.file_name() };
+                let mut name = args.name.clone();
+                if name.is_none() && !args.is_piped() {
+                    name = name_for_host(&host.path, last.is_some(), &mut destination)?;
+                }
+                if flags.delete
+                    && name.is_none()
+                    && ends_with_slash(&host.path)
+                    && let Some(last) = last
+                {
+                    warn_of_slash(host, &display_path(&destination.join(last)));
+                }
+                let options = fetch_options(args, name.as_deref(), Some(Existing::Replace));
+                (host.peer_name(), Some(host.path.clone()), options)
+            }
         };
-        hosts.paths[0].path = dir.join(decode_name(below));
-
-        let name = below.rsplit('/').next().map(str::to_owned);
-        let content = PullContent { path: name, is_pattern: false, ..self.content.clone() };
-        Some(Self { content, route: Route::Hosts(hosts), options: self.options.clone(), ..*self })
+        let destination = (!args.is_piped()).then_some(destination);
+        let restores = args.existing == Some(Existing::Replace);
+        Ok(Self { argument, path, destination, restores, options })
     }
 }
 
-impl PullContent {
-    /// Returns the patterns for the names that a wildcard matches.
-    pub(crate) fn exclude_matches(&self) -> Result<Exclude, Failure> {
-        self.patterns.inside_remote(Path::new(""))
+/// Returns the destination of each source.
+fn destinations(
+    args: &GetArgs,
+    sources: &[TypedSource],
+    typed: &Path,
+) -> Result<Vec<PathBuf>, Failure> {
+    if !args.by_host {
+        // Several sources need a directory.
+        let shared = if sources.len() > 1 { typed.join("") } else { typed.to_owned() };
+        return Ok(vec![shared; sources.len()]);
     }
 
-    /// Fails if the two readings of a pattern match different entries. `list` reads a directory
-    /// below `path`.
-    pub(crate) async fn check_readings(
-        &self,
-        path: &str,
-        list: impl AsyncFn(&Path) -> DirectoryEntries,
-    ) -> Result<(), Failure> {
-        self.patterns.check_readings(Path::new(path), true, &list).await
-    }
-
-    /// Returns the patterns and the list for the content of `path`. A pattern can begin with the
-    /// name of the source.
-    pub(crate) fn exclude(&self, path: &str) -> Result<Exclude, Failure> {
-        let mut exclude = self.patterns.inside_remote(Path::new(path))?;
-        if let Some(list) = self.list.clone() {
-            exclude.select(list);
+    // The short name, and one that also tells users and ports apart.
+    let names = |source: &TypedSource| match source {
+        TypedSource::Host(host) => (host.host.clone(), host.login()),
+        TypedSource::Peers(peers, _) => {
+            let address = peers[0].to_string();
+            let (host, _port) = address.rsplit_once(':').unwrap_or_default();
+            (host.trim_matches(['[', ']']).to_owned(), address.clone())
         }
-        Ok(exclude)
-    }
+    };
+    let all: BTreeSet<_> = sources.iter().map(names).collect();
+    let directory = |source| {
+        let (host, exact) = names(source);
+        let is_ambiguous = all.iter().filter(|(other, _)| *other == host).count() > 1;
+        let name = if is_ambiguous { exact } else { host };
+        let message = format!("--by-host cannot name a directory after the host {name}");
+        forbid(Path::new(&name).file_name() != Some(name.as_ref()), &message)?;
+        Ok(typed.join(name).join(""))
+    };
+    sources.iter().map(directory).collect()
 }
 
-/// Returns the route of `ls`, and the path to list unless the host names it.
-pub(crate) fn listing(args: LsArgs) -> Result<(Route, Option<String>), Failure> {
+/// Returns the routes, which name each host and each peer once.
+fn routes(args: &GetArgs, sources: &[TypedSource], first: &Path) -> Result<Vec<Route>, Failure> {
+    let flags = &args.transfer;
+    let mut hosts = Vec::<HostPath>::new();
+    let mut shared = Vec::<Vec<OsString>>::new();
+    let mut nodes = Vec::new();
+    let mut id = None;
+    for source in sources {
+        match source {
+            TypedSource::Host(host) => {
+                let known = hosts.iter().position(|known| known.login() == host.login());
+                if known.is_none() {
+                    hosts.push(host.clone());
+                    shared.push(Vec::new());
+                }
+                shared[known.unwrap_or(hosts.len() - 1)].push(host.path.clone().into());
+            }
+            TypedSource::Peers(peers, path) => {
+                let digest = args.sha256.map(|digest| digest.to_string());
+                let content = digest.or_else(|| path.clone()).unwrap_or_default();
+                id.get_or_insert_with(|| fetcher_id(peers, &content, first));
+                for peer in peers {
+                    if !nodes.contains(peer) {
+                        nodes.push(peer.clone());
+                    }
+                }
+            }
+        }
+    }
+
+    let mut routes = Vec::new();
+    if !hosts.is_empty() {
+        let task = Task::Share { archive: flags.archive, copied: flags.copied.links() };
+        let plan = over_ssh(hosts, task, &flags.ssh, Some(flags));
+        routes.push(Route::Hosts(SessionPlan { shared, ..plan }));
+    }
+    if !nodes.is_empty() {
+        routes.push(to_peers(nodes, &flags.identity, id));
+    }
+    routes.iter().try_for_each(|route| check_transport(route, &flags.ssh))?;
+    Ok(routes)
+}
+
+/// Returns the route of `ls`, and the path to list.
+pub(crate) fn listing(args: LsArgs) -> Result<(Route, PathBuf), Failure> {
     let (route, path) = match locate(&args.from)?.ok_or_else(|| no_source(&args.from))? {
-        FetchSource::Peers(peers, path) => (to_peers(peers, &args.identity, None), path),
-        FetchSource::Host(host) => {
-            (Route::Hosts(over_ssh(vec![host], Task::plain_share(), &args.ssh, None)), None)
+        TypedSource::Peers(peers, path) => {
+            (to_peers(peers, &args.identity, None), decode_name(&path.unwrap_or_default()).into())
+        }
+        TypedSource::Host(host) => {
+            let path = host.path.clone();
+            (Route::Hosts(over_ssh(vec![host], Task::plain_share(), &args.ssh, None)), path)
         }
     };
     check_transport(&route, &args.ssh).map(|()| (route, path))
@@ -264,10 +294,11 @@ pub(crate) fn listing(args: LsArgs) -> Result<(Route, Option<String>), Failure> 
 fn check_destination(args: &GetArgs, destination: &Path) -> Result<(), Failure> {
     let flags = &args.transfer;
     if args.is_piped() {
-        let needs_disk = flags.watch || args.name.is_some() || flags.dry_run || flags.delete;
+        let needs_disk =
+            args.by_host || flags.watch || args.name.is_some() || flags.dry_run || flags.delete;
         return forbid(
             needs_disk,
-            "--as, --delete, --dry-run and --watch need a destination on disk, not `-` (standard \
+            "--as, --by-host, --delete, --dry-run and --watch need a destination on disk, not `-` (standard \
              output)",
         );
     }
@@ -297,18 +328,18 @@ fn fetch_options(args: &GetArgs, name: Option<&OsStr>, existing: Option<Existing
 
 /// Splits the positional arguments into the sources and the destination. The last of several is
 /// always local.
-fn split(args: &GetArgs) -> Result<(Vec<FetchSource>, PathBuf), Failure> {
+fn split(args: &GetArgs) -> Result<(Vec<TypedSource>, PathBuf), Failure> {
     let mut sources = Vec::new();
     let mut rest = &args.from[..];
     if args.sha256.is_some() {
         let peers: Vec<_> = rest.iter().map_while(|typed| typed.to_str()?.parse().ok()).collect();
         forbid(peers.is_empty(), "name a peer, such as 127.0.0.1:4700")?;
         rest = &rest[peers.len()..];
-        sources.push(FetchSource::Peers(peers, None));
+        sources.push(TypedSource::Peers(peers, None));
     }
     while args.sha256.is_none() && (sources.is_empty() || rest.len() > 1) {
         match locate(&rest[0])? {
-            Some(FetchSource::Peers(peers, Some(path))) if path.is_empty() => {
+            Some(TypedSource::Peers(peers, Some(path))) if path.is_empty() => {
                 let peer = &peers[0];
                 let ls = CommandLine::new("ls").arg(&peers[0]).same_peers();
                 let message =
@@ -338,8 +369,8 @@ fn check_is_local(destination: &Path, has_several: bool) -> Result<(), Failure> 
                   directory after it, or use `octopii send --from` to copy between hosts";
     // Here even a name with a time of day is more likely a source.
     let is_source = match locate(destination.as_os_str()) {
-        Ok(Some(FetchSource::Host(last))) => has_several || last.path.as_os_str().is_empty(),
-        Ok(Some(FetchSource::Peers(..))) => has_several,
+        Ok(Some(TypedSource::Host(last))) => has_several || last.path.as_os_str().is_empty(),
+        Ok(Some(TypedSource::Peers(..))) => has_several,
         Ok(None) | Err(_) => false,
     };
     if is_source {
@@ -350,12 +381,12 @@ fn check_is_local(destination: &Path, has_several: bool) -> Result<(), Failure> 
 }
 
 /// Parses `HOST:PORT[:PATH]` as a peer, and other text with a colon as a path on a host.
-fn locate(typed: &OsStr) -> Result<Option<FetchSource>, Failure> {
+fn locate(typed: &OsStr) -> Result<Option<TypedSource>, Failure> {
     let text = encode_name(typed);
     let splits = text.match_indices(':').map(|(at, _)| (&text[..at], &text[at + 1..]));
     match splits.chain([(&*text, "")]).find_map(|(peer, path)| Some((peer.parse().ok()?, path))) {
-        Some((peer, path)) => Ok(Some(FetchSource::Peers(vec![peer], Some(path.to_owned())))),
-        None => Ok(HostPath::parse(typed).map_err(Failure::usage)?.map(FetchSource::Host)),
+        Some((peer, path)) => Ok(Some(TypedSource::Peers(vec![peer], Some(path.to_owned())))),
+        None => Ok(HostPath::parse(typed).map_err(Failure::usage)?.map(TypedSource::Host)),
     }
 }
 

@@ -4,13 +4,12 @@ pub(super) mod from;
 mod hosts;
 mod items;
 mod operands;
-pub(crate) mod sources;
 
 use std::path::Path;
 
 use octopii::internal::CopyLinks;
 use octopii::transfer::{AckLevel, TicketUse, TransferPlan};
-use octopii_copy::internal::{ReleaseOptions, SendItem, SendItemKind, SendMode, SendPlan};
+use octopii_copy::internal::{CopyPlan, Item, ItemKind, Mode, ReleaseOptions};
 use octopii_sha256::internal::HashCache;
 use octopii_ssh::internal::SessionPlan;
 use octopii_ssh::internal::paths::warn_of_followed_links;
@@ -21,26 +20,25 @@ use self::operands::SendOperands;
 use super::mistakes::check_is_not_remote;
 use super::patterns::FilterPatterns;
 use super::surprises::{warn_of_idle, warn_of_single_file};
-use super::{LISTENS_ON_TCP, Plan, check_transport, options, pairing_plan, to_peers};
+use super::{LISTENS_ON_TCP, check_transport, options, pairing_plan, reporting, to_peers};
 use crate::args::{Ack, SendArgs};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::output::{CommandLine, Output};
 use crate::ticket;
 
-/// The sources of a plan. Its route names the destinations.
-pub(crate) struct PushContent {
-    pub(crate) items: Vec<SendItem>,
+/// What `send` copies, and the way to its destinations.
+pub(crate) struct SendPlan {
+    pub(crate) copy: CopyPlan,
+    pub(crate) route: Route,
     /// Whether the peers of the route only name the destinations, which are the members of their
     /// cluster.
     pub(crate) is_to_all: bool,
-    /// Set if the only item becomes the current version on the hosts.
-    pub(crate) release: Option<ReleaseOptions>,
 }
 
-impl Plan<PushContent> {
+impl SendPlan {
     /// Resolves the arguments, and prints the paths that the patterns exclude.
-    pub(crate) fn send(args: SendArgs, output: Output) -> Result<Self, Failure> {
+    pub(crate) fn new(args: SendArgs, output: Output) -> Result<Self, Failure> {
         let operands = SendOperands::parse(&args)?;
         operands.check(&args)?;
         let uses_ticket = operands.uses_ticket(&args);
@@ -78,53 +76,39 @@ impl Plan<PushContent> {
         };
         check_transport(&route, &flags.ssh)?;
 
-        let release = args.release.then_some(ReleaseOptions {
-            batch: args.batch,
-            undoes_on_failure: args.undo_on_failure,
-            hook_timeout: args.hook_timeout,
-        });
-        let plan = Self::new(
-            PushContent { items, is_to_all: args.to_all, release },
-            route,
-            options,
-            flags,
-        );
+        let plan = Self::of_items(&args, items, options, route, output);
         if !args.to_all {
             plan.check_quorum()?;
         }
-        plan.warn_of_links();
+        warn_of_links(&plan.copy);
         plan.warn_of_surprises();
         Ok(plan)
     }
 
-    pub(crate) fn items(&self) -> &[SendItem] {
-        &self.content.items
-    }
-
-    /// Returns the part of the plan that the engine runs.
-    pub(crate) fn for_engine(&self) -> SendPlan<'_> {
-        let mode = match self.content.release {
-            Some(options) => SendMode::Release(options),
-            None if self.is_watch => SendMode::Watch,
-            None => SendMode::Copy,
+    fn of_items(
+        args: &SendArgs,
+        items: Vec<Item>,
+        options: TransferPlan,
+        route: Route,
+        output: Output,
+    ) -> Self {
+        let mode = if args.release {
+            Mode::Release(ReleaseOptions {
+                batch: args.batch,
+                undoes_on_failure: args.undo_on_failure,
+                hook_timeout: args.hook_timeout,
+            })
+        } else if args.transfer.watch {
+            Mode::Watch
+        } else {
+            Mode::Copy
         };
-        SendPlan { items: self.items(), options: &self.options, mode }
-    }
-
-    /// Warns of surprising symbolic links among the sources, which are on this machine.
-    fn warn_of_links(&self) {
-        let items = self.items();
-        if matches!(items[0].kind, SendItemKind::Stream(_)) {
-            return;
-        }
-        let keeps_links = self.options.archive() || self.options.explicit_links();
-        if keeps_links && self.options.copy_links() != CopyLinks::All {
-            warn_of_followed_links(items.iter().map(|item| &item.path));
-        }
+        let copy = CopyPlan { items, options, mode, reporting: reporting(&args.transfer, output) };
+        Self { copy, route, is_to_all: args.to_all }
     }
 
     fn warn_of_surprises(&self) {
-        let items = self.items();
+        let items = &self.copy.items;
         let directories = items.iter().filter(|item| item.is_directory()).count();
         if directories == 0 {
             warn_of_idle(
@@ -135,12 +119,12 @@ impl Plan<PushContent> {
         if directories == items.len() {
             warn_of_idle(&["no-resume"], "on a directory");
         } else {
-            warn_of_single_file(&self.options);
+            warn_of_single_file();
         }
-        if !self.content.is_to_all {
+        if !self.is_to_all {
             warn_of_idle(&["node"], "without --to-all");
         }
-        if self.content.release.is_none() {
+        if !matches!(self.copy.mode, Mode::Release(_)) {
             warn_of_idle(&["hook-timeout"], "without --release");
         }
         if !matches!(self.route, Route::Ticket(_)) {
@@ -152,13 +136,24 @@ impl Plan<PushContent> {
     pub(crate) fn check_quorum(&self) -> Result<(), Failure> {
         let peers = self.route.peers();
         let message = format!("the quorum is larger than the number of peers, which is {peers}");
-        forbid(self.options.quorum() > Some(peers), &message)
+        forbid(self.copy.options.quorum() > Some(peers), &message)
+    }
+}
+
+/// Warns of surprising symbolic links among the sources, which are on this machine.
+fn warn_of_links(CopyPlan { items, options, .. }: &CopyPlan) {
+    if matches!(items[0].kind, ItemKind::Stream(_)) {
+        return;
+    }
+    let keeps_links = options.archive() || options.explicit_links();
+    if keeps_links && options.copy_links() != CopyLinks::All {
+        warn_of_followed_links(items.iter().map(|item| &item.path));
     }
 }
 
 /// Fails if an option does not work with these items, or on this kind of route.
-fn check_options(args: &SendArgs, items: &[SendItem], uses_ticket: bool) -> Result<(), Failure> {
-    let has_directory = items.iter().any(SendItem::is_directory);
+fn check_options(args: &SendArgs, items: &[Item], uses_ticket: bool) -> Result<(), Failure> {
+    let has_directory = items.iter().any(Item::is_directory);
     if args.quorum.is_some() && has_directory {
         return Err(Failure::failed(
             "--quorum does not work for a directory: leave it out to wait for all peers",
@@ -166,7 +161,7 @@ fn check_options(args: &SendArgs, items: &[SendItem], uses_ticket: bool) -> Resu
     }
 
     forbid(
-        matches!(items[0].kind, SendItemKind::Stream(_)) && !args.transfer.patterns.0.is_empty(),
+        matches!(items[0].kind, ItemKind::Stream(_)) && !args.transfer.patterns.0.is_empty(),
         "--exclude and --include cannot filter a stream, so everything would be sent: give the \
          patterns to the program that writes it, or leave them out",
     )?;

@@ -1,6 +1,6 @@
 //! Warnings about options that have no effect. The copy is complete and harms nothing without them.
 
-use octopii::transfer::TransferPlan;
+use std::sync::Once;
 
 use crate::output::Output;
 use crate::output::command_line::was_typed;
@@ -21,8 +21,17 @@ pub(crate) fn warn_of_idle_events(output: Output) {
 }
 
 /// Warns of the options that do nothing for a source that is a file.
-pub(crate) fn warn_of_single_file(options: &TransferPlan) {
-    if !options.link_dest().is_empty() {
+pub(crate) fn warn_of_single_file() {
+    if was_typed("link-dest") {
         tracing::warn!(target: ADVICE, "--link-dest has no effect on a file that is named individually: copy its directory");
     }
+}
+
+/// Warns of the options that do nothing for a source of `get` that has turned out to be a file.
+pub(crate) fn warn_of_fetched_file() {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| {
+        warn_of_single_file();
+        warn_of_idle(&["delete"], "on files: fetch the directory that contains them");
+    });
 }

@@ -1,5 +1,6 @@
 //! Plans and usage errors, without a network.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
@@ -31,20 +32,24 @@ impl SourceFixture {
             .command
     }
 
-    fn send(&self, line: &str) -> Result<Plan<PushContent>, Failure> {
+    fn send(&self, line: &str) -> Result<SendPlan, Failure> {
         let Command::Send(args) = self.parse("send", line) else { panic!("{line}") };
-        Plan::send(args, Output::new(false).quiet(true))
+        SendPlan::new(args, Output::new(false).quiet(true))
     }
 
-    fn get(&self, line: &str) -> Result<Plan<PullContent>, Failure> {
+    fn get_options(&self, line: &str) -> TransferPlan {
+        self.get(line).unwrap().groups.remove(0).sources.remove(0).options
+    }
+
+    fn get(&self, line: &str) -> Result<FetchPlan, Failure> {
         let Command::Get(args) = self.parse("get", &line.replace("HEX", &"00".repeat(32))) else {
             panic!("{line}")
         };
-        Plan::get(args).map(|mut plans| plans.remove(0))
+        FetchPlan::new(&args, Output::new(false).quiet(true))
     }
 }
 
-fn assert_fails<C>(plan: Result<Plan<C>, Failure>, kind: FailureKind, words: &str) {
+fn assert_fails<P>(plan: Result<P, Failure>, kind: FailureKind, words: &str) {
     let Err(failure) = plan else { panic!("no error with {words:?}") };
     assert!(
         failure.kind() == kind && failure.to_string().contains(words),
@@ -110,6 +115,9 @@ fn wrong_usage_of_get_is_found() {
         ("web1:logs - --delete", "destination on disk"),
         ("web1:logs - --watch", "destination on disk"),
         ("a:1:logs - --as x", "destination on disk"),
+        ("web1:a - --by-host", "destination on disk"),
+        ("web1:a web1:b dir --by-host --as x", "with only one source"),
+        ("..:a dir --by-host", "cannot name a directory"),
         ("a:1:logs - -n", "destination on disk"),
         ("a:1:logs --files-from - --exclude-from -", "only once"),
     ] {
@@ -146,7 +154,7 @@ fn the_last_arguments_of_send_select_the_route() {
         ("@site -a --delete", 1, "octopii recv --delete"),
     ] {
         let plan = files.send(line).unwrap();
-        assert_eq!((plan.content.items.len(), &*describe(&plan.route)), (items, route), "{line}");
+        assert_eq!((plan.copy.items.len(), &*describe(&plan.route)), (items, route), "{line}");
     }
 }
 
@@ -157,14 +165,26 @@ fn get_splits_route_path_destination_and_name() {
         ("web1:4700:logs/a:1 copies/", "peer web1:4700;", Some("logs/a:1"), "copies/", None),
         ("[::1]:4700:logs --as x", "peer [::1]:4700;", Some("logs"), ".", Some("x")),
         ("--sha256 HEX a:1 b:2 new", "peer a:1;peer b:2;", None, "new", None),
-        ("web1:/var/log old/copy", "host web1:/var/log;", Some("log"), "old/copy", None),
-        ("web1:/var/log/ old/copy", "host web1:/var/log/;", Some("log"), "./old", Some("copy")),
-        ("web1: --as home", "host web1:;", None, ".", Some("home")),
+        ("web1:/var/log old/copy", "host web1:/var/log;", Some("/var/log"), "old/copy", None),
+        (
+            "web1:/var/log/ old/copy",
+            "host web1:/var/log/;",
+            Some("/var/log/"),
+            "./old",
+            Some("copy"),
+        ),
+        ("web1: --as home", "host web1:;", Some(""), ".", Some("home")),
     ] {
-        let Plan { content, route: found, options, .. } = files.get(line).unwrap();
-        assert_eq!((&*describe(&found), content.path.as_deref()), (route, path), "{line}");
+        let plan = files.get(line).unwrap();
+        let source = &plan.groups[0].sources[0];
+        let text = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         assert_eq!(
-            (content.destination.to_str(), options.name().as_deref()),
+            (&*describe(&plan.routes[0]), text(&source.path).as_deref()),
+            (route, path),
+            "{line}"
+        );
+        assert_eq!(
+            (text(&source.destination).as_deref(), source.options.name().as_deref()),
             (Some(destination), name),
             "{line}"
         );
@@ -172,11 +192,23 @@ fn get_splits_route_path_destination_and_name() {
 }
 
 #[test]
+fn by_host_gives_each_host_a_login_and_a_directory() {
+    let line = "--by-host ann@a:x ann@a:y b:x bob@b:x c:1:x d:1:x d:2:x [::1]:x logs";
+    let plan = SourceFixture::new().get(line).unwrap();
+    let sources = plan.groups.iter().flat_map(|group| &group.sources);
+    let dirs: Vec<_> =
+        sources.map(|it| it.destination.as_ref().unwrap().to_str().unwrap()).collect();
+    assert_eq!(dirs.join(" ").replace("logs/", ""), "a/ a/ b/ bob@b/ c/ d:1/ d:2/ ::1/");
+    assert_eq!(plan.routes.iter().map(Route::peers).collect::<Vec<_>>(), [4, 3]);
+    assert_eq!(plan.groups.len(), 7);
+}
+
+#[test]
 fn shared_flags_mean_the_same_for_send_and_get() {
     let files = SourceFixture::new();
     let flags = "-a -c -l -z=7 --delete --max-delete 3 --strict --no-resume --retries 9 --timeout 2s --limit-rate 1k";
     let sent = files.send(&format!("@site a:1 {flags}")).unwrap();
-    for options in [sent.options, files.get(&format!("a:1:site {flags}")).unwrap().options] {
+    for options in [sent.copy.options, files.get_options(&format!("a:1:site {flags}"))] {
         assert!(
             options.archive()
                 && options.checksum()
@@ -191,19 +223,19 @@ fn shared_flags_mean_the_same_for_send_and_get() {
         assert_eq!((options.resume(), options.timeout()), (false, Some(Duration::from_secs(2))));
         assert_eq!(options.rate_limit().map(u64::from), Some(1024));
     }
-    let options = files.get("a:1:site -n --timeout 0").unwrap().options;
+    let options = files.get_options("a:1:site -n --timeout 0");
     assert_eq!(
         (options.retries(), options.timeout(), options.compress()),
         (0, None, Some(TransferPlan::COMPRESS_AUTO))
     );
-    assert_eq!(files.get("a:1:site -z --no-compress").unwrap().options.compress(), None);
+    assert_eq!(files.get_options("a:1:site -z --no-compress").compress(), None);
 }
 
 #[test]
 fn send_and_get_keep_their_own_defaults() {
     let files = SourceFixture::new();
-    let get = |line| files.get(line).unwrap().options;
-    let send = |line| files.send(line).unwrap().options;
+    let get = |line| files.get_options(line);
+    let send = |line| files.send(line).unwrap().copy.options;
     assert!(send("@site a:1").links() && !send("@site a:1 --no-links").links());
     assert!(get("a:1:site").links() && !get("a:1:site --no-links").links());
     assert!(!get("a:1:site --delete").force() && get("a:1:site --delete --force").force());
@@ -215,6 +247,6 @@ fn send_and_get_keep_their_own_defaults() {
 #[test]
 fn options_for_files_leave_directories_alone() {
     let plan = SourceFixture::new().send("@notes @site a:1 --no-resume --ack received").unwrap();
-    let options = plan.content.items.iter().map(|item| (item.options.resume(), item.options.ack()));
+    let options = plan.copy.items.iter().map(|item| (item.options.resume(), item.options.ack()));
     assert_eq!(options.collect::<Vec<_>>(), [(false, Some(AckLevel::Received)), (true, None)]);
 }

@@ -13,7 +13,7 @@ use crate::context::CommandContext;
 use crate::delivery::{Delivery, Route};
 use crate::exit::Failure;
 use crate::members::ClusterStatus;
-use crate::plan::{Plan, PushContent};
+use crate::plan::SendPlan;
 
 /// Time limit for asking nodes for the members.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,10 +22,10 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// route.
 pub(crate) async fn open(
     cx: &mut CommandContext,
-    plan: &mut Plan<PushContent>,
-) -> Result<Delivery, Failure> {
+    plan: &mut SendPlan,
+) -> Result<(Delivery, StopSignal), Failure> {
     let Route::Peers { peers, identity, .. } = &mut plan.route else {
-        return plan.route.open(cx, StopSignal::listen()?).await;
+        unreachable!("--to-all has a route to peers");
     };
     let client = cx.client(peers, identity.as_deref(), MEMBERS_TIMEOUT)?;
     let cluster = ClusterStatus::query(&client).await?;
@@ -39,16 +39,18 @@ pub(crate) async fn open(
     let members: BTreeSet<_> = cluster.members.iter().map(|member| member.addr.clone()).collect();
     *peers = members.into_iter().collect();
     plan.check_quorum()?;
-    let mut delivery = plan.route.open(cx, StopSignal::listen()?).await?;
+    let mut stop = StopSignal::listen()?;
+    let mut delivery = plan.route.start(cx, &mut stop).await?;
     if !hidden.is_empty()
         && let Some((via, _)) = cluster.answering_at().find(|(_, node)| node.is_active())
+        && let Delivery::Peers(_, peers) = &mut delivery
         && let Some(own) = cx.nodes.last()
     {
         let client = own.client_of(via.clone(), MEMBERS_TIMEOUT);
-        let reaching = reach(&client, &hidden, &mut delivery.peers);
-        delivery.stop.guard("stopped before anything was sent", pin!(reaching)).await?;
+        let reaching = reach(&client, &hidden, peers);
+        stop.guard("stopped before anything was sent", pin!(reaching)).await?;
     }
-    Ok(delivery)
+    Ok((delivery, stop))
 }
 
 /// Returns the members that run, but have not answered the command at their own address.

@@ -1,27 +1,22 @@
-//! Counts the outcomes of `octopii send`, by item and by destination.
+//! Counts the outcomes of a job, by item and by peer.
 
-use std::collections::BTreeSet;
-
-use octopii_ssh::internal::{Error, ErrorKind, PeerName};
+use octopii_ssh::internal::{Error, ErrorKind};
 
 use super::outcome_queue::OutputPosition;
 use super::versions::SentVersions;
 use crate::event::Event;
-use crate::job::SendJob;
-use crate::outcome::PeerAnswer;
-use crate::outcome::summary::{DestinationResult, ItemResult, Summary};
+use crate::outcome::summary::{ItemResult, PeerResult, Summary};
 use crate::outcome::tally::ItemTally;
-use crate::plan::SendItemKind;
-use crate::source_host::resumption::SourceHostResumption;
+use crate::outcome::{Cause, Content, Outcome};
+use crate::plan::{CopyPlan, ItemKind};
 
 /// Items in a row that do not reach a peer before the others are given up. Each costs the timeout
 /// of a connection.
 const MAX_UNREACHABLE: usize = 3;
 
-pub(super) struct OutcomeLedger<'a> {
-    job: SendJob<'a>,
-    resumption: SourceHostResumption<'a>,
-    accounts: Vec<DestinationAccount>,
+pub(crate) struct OutcomeLedger<'a> {
+    plan: &'a CopyPlan,
+    accounts: Vec<PeerAccount>,
     tallies: Vec<ItemTally>,
     versions: Vec<SentVersions>,
     /// The results of the first items.
@@ -30,93 +25,81 @@ pub(super) struct OutcomeLedger<'a> {
     with_quorum: usize,
 }
 
-/// The outcomes at one destination.
-struct DestinationAccount {
-    result: DestinationResult,
-    first_item: usize,
+/// The outcomes at one peer.
+struct PeerAccount {
+    result: PeerResult,
     next_item: usize,
     unreachable_in_a_row: usize,
-    /// The items that have failed there.
-    failed_items: BTreeSet<usize>,
-    /// Whether it lacks a concluded item that another destination has.
-    is_behind: bool,
 }
 
 impl<'a> OutcomeLedger<'a> {
-    pub(super) fn new(
-        job: SendJob<'a>,
-        labels: Vec<PeerName>,
-        resumption: SourceHostResumption<'a>,
-    ) -> Self {
-        let account = |label: PeerName| {
-            let is_served = resumption.served.contains(&label.to_string());
-            let earlier = if is_served { &resumption.finished[..] } else { &[] };
-            DestinationAccount {
-                result: DestinationResult::after(label, earlier),
-                first_item: earlier.len(),
-                next_item: earlier.len(),
-                unreachable_in_a_row: 0,
-                failed_items: BTreeSet::new(),
-                is_behind: false,
-            }
+    pub(crate) fn new(plan: &'a CopyPlan, peers: Vec<String>) -> Self {
+        let account = |peer| PeerAccount {
+            result: PeerResult { peer, reached: true, ..PeerResult::default() },
+            next_item: 0,
+            unreachable_in_a_row: 0,
         };
-        let mut ledger = Self {
-            job,
-            accounts: labels.into_iter().map(account).collect(),
-            tallies: job.plan.items.iter().map(|_| ItemTally::default()).collect(),
-            versions: vec![SentVersions::default(); job.plan.items.len()],
+        Self {
+            plan,
+            accounts: peers.into_iter().map(account).collect(),
+            tallies: plan.items.iter().map(|_| ItemTally::default()).collect(),
+            versions: vec![SentVersions::default(); plan.items.len()],
             results: Vec::new(),
-            with_quorum: resumption.finished.len(),
-            resumption,
-        };
-        ledger.collect_results();
-        ledger
+            with_quorum: 0,
+        }
     }
 
-    /// Returns the position of the first item that has no outcome at a destination.
-    pub(super) fn next_item(&self, destination: usize) -> usize {
-        self.accounts[destination].next_item
+    /// Counts the `earlier` outcomes of each peer, which the user has seen already.
+    pub(crate) fn replay(&mut self, earlier: &[Vec<Outcome>]) {
+        for (peer, outcomes) in earlier.iter().enumerate().take(self.accounts.len()) {
+            for (item, outcome) in outcomes.iter().enumerate().take(self.tallies.len()) {
+                self.record(peer, item, outcome);
+            }
+        }
+        drop(self.collect_results());
     }
 
-    /// Notes that the first login to a destination has failed. No item waits for it.
-    pub(super) fn mark_absent(&mut self, destination: usize) {
-        let account = &mut self.accounts[destination];
-        account.result.is_absent = true;
+    /// Lets the only peer begin at the item `first`.
+    pub(crate) fn skip_to(&mut self, first: usize) {
+        self.accounts[0].next_item = first;
+    }
+
+    /// Returns the position of the first item that has no outcome at a peer.
+    pub(super) fn next_item(&self, peer: usize) -> usize {
+        self.accounts[peer].next_item
+    }
+
+    /// Notes that the first login to a peer has failed. No item waits for it.
+    pub(crate) fn mark_absent(&mut self, peer: usize) {
+        let account = &mut self.accounts[peer];
+        account.result.reached = false;
         account.next_item = self.tallies.len();
     }
 
-    pub(super) fn absent(&self) -> usize {
-        self.accounts.len() - self.present().count()
+    /// Returns the number of peers that are not absent.
+    pub(super) fn present(&self) -> usize {
+        self.present_accounts().count()
     }
 
-    pub(super) fn record(&mut self, destination: usize, item: usize, answer: &PeerAnswer) {
-        let account = &mut self.accounts[destination];
+    pub(super) fn record(&mut self, peer: usize, item: usize, outcome: &Outcome) {
         let mut own = ItemTally::default();
-        own.add(&account.result.label, answer);
-        let result = own.result(&self.job.plan.items[item]);
-        account.result.add(&result);
-        if result.failure.is_some() {
-            account.failed_items.insert(item);
-        }
+        own.add(outcome);
+        let account = &mut self.accounts[peer];
+        account.result.add(&own.result(&self.plan.items[item]));
         account.next_item = item + 1;
-        if own.unreachable > 0 {
-            account.unreachable_in_a_row += 1;
-        } else {
-            account.unreachable_in_a_row = 0;
+        match outcome.cause {
+            Some(Cause::Unusable) => {}
+            _ if own.unreachable > 0 => account.unreachable_in_a_row += 1,
+            _ => account.unreachable_in_a_row = 0,
         }
 
-        if let PeerAnswer::File(Ok(receipt)) = answer {
-            self.versions[item].add(receipt);
-        }
-        let tally = &mut self.tallies[item];
-        tally.add(&account.result.label, answer);
-        let is_first_arrival = tally.good() == 1 && own.good() == 1;
-        if is_first_arrival && item >= self.resumption.finished.len() && !self.is_complete(item) {
-            self.resumption.report_progress(item + 1);
-        }
-        while self.with_quorum < self.tallies.len()
-            && self.missing_for_quorum(self.with_quorum) == Some(0)
+        if let Content::File(file) = &outcome.content
+            && let Some(digest) = file.sha256
         {
+            self.versions[item].add(file.bytes, digest);
+        }
+        self.tallies[item].add(outcome);
+        while self.with_quorum < self.tallies.len() && self.has_quorum(self.with_quorum) {
             self.with_quorum += 1;
         }
     }
@@ -128,9 +111,9 @@ impl<'a> OutcomeLedger<'a> {
     }
 
     /// Lets a concluded item fail, unless it has failed already.
-    pub(super) fn fail(&mut self, item: usize, failure: Error) {
+    pub(super) fn fail(&mut self, item: usize, error: Error) {
         if let Some(result) = self.results.get_mut(item) {
-            result.failure.get_or_insert(failure);
+            result.error.get_or_insert(error);
         }
     }
 
@@ -149,108 +132,78 @@ impl<'a> OutcomeLedger<'a> {
         working.all(|account| account.unreachable_in_a_row >= MAX_UNREACHABLE)
     }
 
-    /// Returns how many more peers must get an item, if the command has a quorum.
-    fn missing_for_quorum(&self, item: usize) -> Option<usize> {
-        let quorum = self.job.plan.options.quorum()?;
-        if matches!(self.job.plan.items[item].kind, SendItemKind::Unusable(_)) {
-            return Some(usize::from(self.tallies[item].answers == 0));
+    fn has_quorum(&self, item: usize) -> bool {
+        let Some(quorum) = self.plan.options.quorum() else { return false };
+        match self.plan.items[item].kind {
+            ItemKind::Unusable(_) => self.tallies[item].answers > 0,
+            _ => self.tallies[item].good() >= quorum,
         }
-        Some(quorum.saturating_sub(self.tallies[item].good()))
     }
 
     pub(super) fn has_all_quorums(&self) -> bool {
-        let options = &self.job.plan.options;
-        options.quorum().is_some() && !options.dry_run() && self.with_quorum == self.tallies.len()
+        !self.plan.options.dry_run() && self.with_quorum == self.tallies.len()
     }
 
-    /// Gives a result to the items that were under way when the user stopped the command.
-    pub(super) fn stop(&mut self) {
+    /// Gives a result to the items that were under way when the job has ended early. Without
+    /// another `cause`, the user has stopped it.
+    pub(crate) fn stop(&mut self, cause: Option<&Error>) {
         let begun = self.tallies.iter().rposition(|tally| tally.answers > 0).map_or(0, |at| at + 1);
-        let next = self.present().map(|account| account.next_item + 1).max().unwrap_or(0);
-        for item in self.results.len()..begun.max(next).min(self.tallies.len()) {
-            if self.is_complete(item) {
-                self.results.push(self.result(item));
+        let next = self.present_accounts().map(|it| it.next_item + 1).max().unwrap_or(0);
+        for at in self.results.len()..begun.max(next).min(self.tallies.len()) {
+            let (item, tally) = (&self.plan.items[at], &self.tallies[at]);
+            if self.is_complete(at) {
+                self.results.push(tally.result(item));
                 continue;
             }
-            let advice = self.job.plan.items[item].advice_after_stop();
-            let stopped = ItemResult::failed(Error::new(ErrorKind::Stopped, advice));
-            let is_partial = self.tallies[item].has_receiver();
-            self.results.push(ItemResult { is_partial, ..stopped });
+            let stopped = Error::new(ErrorKind::Stopped, item.advice_after_stop());
+            self.results.push(ItemResult {
+                path: item.path.clone(),
+                partial: tally.has_receiver(),
+                stopped: cause.is_none(),
+                error: Some(cause.cloned().unwrap_or(stopped)),
+                ..ItemResult::default()
+            });
         }
     }
 
-    /// Reports the summary, and returns the result of the job.
-    pub(super) fn conclude(&self) -> Result<(), Error> {
-        let destinations: Vec<_> = self.accounts.iter().map(|it| it.result.clone()).collect();
-        let summary = Summary {
-            plan: self.job.plan,
-            results: &self.results,
-            peers: self.present().count(),
-            destinations: &destinations,
-        };
-        self.job.emit(Event::Summary(summary));
-        summary.check()
+    pub(crate) fn summary(&self) -> Summary {
+        Summary {
+            paths: self.plan.items.len(),
+            good: self.results.iter().filter(|result| result.error.is_none()).count(),
+            peers: self.present(),
+            dry_run: self.plan.options.dry_run(),
+            items: self.results.clone(),
+            by_peer: self.accounts.iter().map(|account| account.result.clone()).collect(),
+        }
     }
 
-    fn present(&self) -> impl Iterator<Item = &DestinationAccount> {
-        self.accounts.iter().filter(|account| !account.result.is_absent)
+    fn present_accounts(&self) -> impl Iterator<Item = &PeerAccount> {
+        self.accounts.iter().filter(|account| account.result.reached)
     }
 
     fn is_complete(&self, item: usize) -> bool {
-        let expected = self.present().filter(|account| account.first_item <= item).count();
-        self.present().next().is_some() && self.tallies[item].answers == expected
+        self.tallies[item].answers >= self.present().max(1)
+            && self.present_accounts().all(|account| account.next_item > item)
     }
 
-    /// Concludes the items that have all their outcomes. Call it when those are reported.
-    pub(super) fn collect_results(&mut self) {
+    /// Concludes the items that have all their outcomes. Call it when those are reported. Returns
+    /// an event for each item that only its quorum has saved.
+    pub(super) fn collect_results(&mut self) -> Vec<Event> {
+        let mut events = Vec::new();
         while self.results.len() < self.tallies.len() && self.is_complete(self.results.len()) {
             let position = self.results.len();
-            let result = self.result(position);
             let tally = &self.tallies[position];
-            if let Some(quorum) = self.job.plan.options.quorum()
-                && result.failure.is_none()
+            let result = tally.result(&self.plan.items[position]);
+            if let Some(quorum) = self.plan.options.quorum()
+                && result.error.is_none()
                 && tally.failed > 0
-                && !self.job.plan.options.dry_run()
+                && !self.plan.options.dry_run()
             {
                 let good = tally.good() - tally.skipped;
-                self.job.emit(Event::Quorum { good, all: tally.answers, quorum });
-            }
-
-            if tally.answers > 0 {
-                self.report_to_command(position, &result);
+                events.push(Event::Quorum { good, all: tally.answers, quorum });
             }
             self.results.push(result);
         }
-    }
-
-    /// Lets the next login to a source host continue after this item. A destination that lacks an
-    /// item of the others starts again then, because a result does not say who has failed.
-    fn report_to_command(&mut self, item: usize, result: &ItemResult) {
-        for account in &mut self.accounts {
-            account.is_behind |= result.is_partial && account.failed_items.contains(&item);
-        }
-        let served = self.present().filter(|account| !account.is_behind);
-        let served = served.map(|account| account.result.label.to_string()).collect();
-        self.resumption.report_result(item, result, served);
-    }
-
-    fn result(&self, item: usize) -> ItemResult {
-        let tally = &self.tallies[item];
-        let now = tally.result(&self.job.plan.items[item]);
-        let Some(earlier) = self.resumption.finished.get(item) else { return now };
-        if tally.answers == 0 {
-            return earlier.clone();
-        }
-
-        // Only the destinations that were behind have answered now.
-        let is_elsewhere = earlier.failure.is_none() || earlier.is_partial;
-        let has_quorum = earlier.failure.is_none() && self.job.plan.options.quorum().is_some();
-        match (&now.failure, &earlier.failure) {
-            (None, None) => earlier.clone(),
-            (None, Some(_)) if earlier.is_partial => now,
-            (None, Some(_)) => ItemResult { is_partial: tally.has_receiver(), ..earlier.clone() },
-            (Some(_), _) if has_quorum => ItemResult { is_partial: true, ..earlier.clone() },
-            (Some(_), _) => ItemResult { is_partial: now.is_partial || is_elsewhere, ..now },
-        }
+        events
     }
 }

@@ -8,11 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use octopii_transfer::{FailureCode, TransferError};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-
-use crate::outcome::PeerAnswer;
 
 /// Pause between the attempts while the process of a lost login may run.
 const ORPHAN_PAUSE: Duration = Duration::from_secs(1);
@@ -77,10 +74,4 @@ impl OwnLocks {
             }
         }
     }
-}
-
-/// Returns whether another transfer keeps the peer from receiving a directory.
-pub(super) fn is_locked_out(answer: &PeerAnswer) -> bool {
-    matches!(answer, PeerAnswer::Directory(Err(TransferError::Refused { refusal, .. }))
-        if refusal.code == FailureCode::Busy)
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use octopii_sha256::internal::Sha256;
-use octopii_transfer::{Digest, Receipt};
+use octopii_transfer::Digest;
 use octopii_vfs::{OpenMode, Vfs};
 
 /// The contents that the peers have received for one file, each with its size.
@@ -12,8 +12,8 @@ use octopii_vfs::{OpenMode, Vfs};
 pub(super) struct SentVersions(Vec<(u64, Digest)>);
 
 impl SentVersions {
-    pub(super) fn add(&mut self, receipt: &Receipt) {
-        let version = (receipt.bytes, receipt.digest);
+    pub(super) fn add(&mut self, size: u64, digest: Digest) {
+        let version = (size, digest);
         if !self.0.contains(&version) {
             self.0.push(version);
         }

@@ -1,11 +1,11 @@
-//! Combines the answers of the peers for one item.
+//! Combines the outcomes of one item at all its peers.
 
-use octopii_ssh::internal::{Error, ErrorKind, PeerName};
-use octopii_transfer::{Digest, TransferError, TransferId};
+use octopii_ssh::internal::{Error, ErrorKind};
+use octopii_transfer::Digest;
 
 use crate::outcome::summary::ItemResult;
-use crate::outcome::{EntryFailures, PeerAnswer, has_arrived, is_skipped};
-use crate::plan::SendItem;
+use crate::outcome::{Cause, Content, Outcome};
+use crate::plan::Item;
 
 /// The outcomes of one item.
 #[derive(Default)]
@@ -13,7 +13,7 @@ pub(crate) struct ItemTally {
     pub(crate) answers: usize,
     pub(crate) skipped: usize,
     unchanged: usize,
-    /// The peers that have got a directory without some of its entries.
+    /// The receivers that have got a directory without some of its entries.
     incomplete: usize,
     pub(crate) failed: usize,
     /// The failed ones by their cause.
@@ -22,80 +22,70 @@ pub(crate) struct ItemTally {
     unknown: usize,
     refused: usize,
     first_failure: Option<Error>,
-    entries: EntryFailures,
+    failed_entries: u64,
+    omitted_entries: u64,
     digest: Option<Digest>,
-    directory_transfer: Option<TransferId>,
 }
 
 impl ItemTally {
-    /// Adds the answer of the peer with this name.
-    pub(crate) fn add(&mut self, peer: &PeerName, answer: &PeerAnswer) {
+    pub(crate) fn add(&mut self, outcome: &Outcome) {
         self.answers += 1;
-        match answer {
-            PeerAnswer::File(Ok(receipt)) => self.digest = Some(receipt.digest),
-            PeerAnswer::Directory(Ok(report)) => {
-                self.directory_transfer = Some(report.id);
-                self.incomplete += usize::from(!has_arrived(Some(report)));
-                self.entries.add(report);
+        match (outcome.cause, &outcome.content) {
+            (Some(Cause::Skipped), _) => self.skipped += 1,
+            (Some(cause), _) => self.add_failure(cause, outcome),
+            (None, Content::File(file)) => self.digest = file.sha256,
+            (None, Content::Directory(report)) => {
+                self.incomplete += usize::from(report.failed > 0);
+                self.failed_entries = self.failed_entries.saturating_add(report.failed);
+                self.omitted_entries = self.omitted_entries.saturating_add(report.omitted);
             }
-            PeerAnswer::IsNeeded(Ok(is_needed), _) => self.unchanged += usize::from(!is_needed),
-            PeerAnswer::NotTried(failure) => {
-                self.failed += 1;
-                self.not_tried += 1;
-                self.unreachable += usize::from(failure.kind() == ErrorKind::Unreachable);
-                self.first_failure.get_or_insert_with(|| failure.clone());
-            }
-            PeerAnswer::File(Err(error))
-            | PeerAnswer::Directory(Err(error))
-            | PeerAnswer::IsNeeded(Err(error), _) => self.add_error(peer, error),
+            (None, Content::PlannedFile { .. } | Content::Unknown) => {}
         }
+        let is_equal = outcome.success && outcome.cause.is_none() && !outcome.has_changes();
+        self.unchanged += usize::from(outcome.dry_run && is_equal);
     }
 
-    fn add_error(&mut self, peer: &PeerName, error: &TransferError) {
-        if is_skipped(error) {
-            self.skipped += 1;
-            return;
-        }
-
+    fn add_failure(&mut self, cause: Cause, outcome: &Outcome) {
         self.failed += 1;
-        match error {
-            TransferError::Connect(_) => self.unreachable += 1,
-            TransferError::OutcomeUnknown { .. } => self.unknown += 1,
-            TransferError::Refused { .. }
-            | TransferError::PeerFailed { .. }
-            | TransferError::StorageFull(_) => self.refused += 1,
+        self.not_tried += usize::from(matches!(cause, Cause::Unusable | Cause::NotTried));
+        match cause {
+            Cause::Unreachable | Cause::NotTried => self.unreachable += 1,
+            Cause::Unknown => self.unknown += 1,
+            Cause::Refused | Cause::Busy => self.refused += 1,
             _ => {}
         }
-        self.first_failure.get_or_insert_with(|| Error::of_peer(peer, error.clone()));
+        if self.first_failure.is_none() {
+            self.first_failure = outcome.failure();
+        }
     }
 
     pub(crate) fn good(&self) -> usize {
         self.answers - self.failed
     }
 
-    /// Returns whether any peer has got the whole item from this job.
+    /// Returns whether any receiver has got the whole item from this job.
     pub(crate) fn has_receiver(&self) -> bool {
         self.good() > self.skipped + self.unchanged + self.incomplete
     }
 
-    pub(crate) fn result(&self, item: &SendItem) -> ItemResult {
-        let checked =
-            self.check_peers(item).and_then(|()| self.entries.check(item.options.strict()));
-        let is_skipped = self.skipped == self.answers;
+    pub(crate) fn result(&self, item: &Item) -> ItemResult {
+        let checked = self.check_peers(item).and_then(|()| self.check_entries(item));
+        let skipped = self.skipped == self.answers;
         let is_needed = self.good() > self.skipped + self.unchanged;
         ItemResult {
-            digest: self.digest,
-            directory_transfer: self.directory_transfer,
-            is_skipped,
-            is_unchanged: checked.is_ok() && !is_skipped && !is_needed,
-            is_partial: self.has_receiver() && self.failed + self.incomplete > 0,
-            is_refused: self.answers == 1 && self.refused == 1,
-            failure: checked.err(),
+            path: item.path.clone(),
+            sha256: self.digest,
+            skipped,
+            unchanged: checked.is_ok() && !skipped && !is_needed,
+            partial: self.has_receiver() && self.failed + self.incomplete > 0,
+            stopped: false,
+            is_refused: self.answers == 1 && self.refused == 1 && item.landing.is_none(),
+            error: checked.err(),
         }
     }
 
     /// Fails if too few peers have the item.
-    fn check_peers(&self, item: &SendItem) -> Result<(), Error> {
+    fn check_peers(&self, item: &Item) -> Result<(), Error> {
         let all = self.answers;
         let good = self.good();
         let quorum = item.options.quorum();
@@ -123,5 +113,18 @@ impl ItemTally {
             return Err(Error::new(ErrorKind::Unknown, message));
         }
         Err(Error::failed(message))
+    }
+
+    /// Fails if entries of a directory are missing. Omitted ones count only with `--strict`.
+    fn check_entries(&self, item: &Item) -> Result<(), Error> {
+        Err(Error::failed(match (self.failed_entries, self.omitted_entries) {
+            (1, _) => "1 entry of the directory failed".to_owned(),
+            (failed @ 2.., _) => format!("{failed} entries of the directory failed"),
+            (0, omitted @ 1..) if item.options.strict() => format!(
+                "--strict requires a complete copy, but the transfer omitted {omitted} of the \
+                 source's entries (symlinks, special files or files that vanished)"
+            ),
+            _ => return Ok(()),
+        }))
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::PreparedHost;
 use crate::error::{FailedRollout, JobError};
 use crate::event::{Event, ReleaseEvent};
-use crate::job::SendJob;
+use crate::job::CopyJob;
 use crate::plan::ReleaseOptions;
 
 const DURING_SWITCH: &str = "stopped during the switch; repeat the command to complete the switch";
@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 const GRACE: Duration = Duration::from_secs(60);
 
 pub(super) struct HostRollout<'a> {
-    job: SendJob<'a>,
+    job: CopyJob<'a>,
     sender: &'a Sender,
     hosts: &'a [PreparedHost],
     options: ReleaseOptions,
@@ -76,7 +76,7 @@ struct SwitchingHost<'a> {
 
 impl<'a> HostRollout<'a> {
     pub(super) fn new(
-        job: SendJob<'a>,
+        job: CopyJob<'a>,
         sender: &'a Sender,
         hosts: &'a [PreparedHost],
         options: ReleaseOptions,
@@ -112,7 +112,8 @@ impl<'a> HostRollout<'a> {
         *stop = StopSignal::listen_except_hangup().map_err(Error::from)?;
         self.job.emit(Event::Warning(
             "waiting for the commands that are already running on the hosts; send a second \
-             signal, such as Ctrl-C, to stop waiting",
+             signal, such as Ctrl-C, to stop waiting"
+                .to_owned(),
         ));
         if stop.guard_transfer(self.job.node, "", leading).await.is_ok() {
             return self.conclude(&outcomes.borrow());
@@ -172,7 +173,7 @@ impl<'a> HostRollout<'a> {
         match &result {
             Ok(has_switched) => self.report_success(host, *has_switched),
             Err(error) if is_lost(error) && self.is_rolling_back() => return false,
-            Err(error) => self.report(host, ReleaseEvent::Failed(&error.message)),
+            Err(error) => self.report(host, ReleaseEvent::Failed(error.message.clone())),
         }
         self.progress.send_modify(|progress| {
             progress.failed += usize::from(result.is_err());
@@ -195,7 +196,7 @@ impl<'a> HostRollout<'a> {
         let way = match host.way_back(&switched) {
             Ok(way) => way,
             Err(refusal) => {
-                self.report(host, ReleaseEvent::Failed(&refusal.to_string()));
+                self.report(host, ReleaseEvent::Failed(refusal.to_string()));
                 return SwitchOutcome::NotRolledBack;
             }
         };
@@ -213,7 +214,7 @@ impl<'a> HostRollout<'a> {
 
         if let Err(error) = result {
             let message = format!("during the rollback, it {}", error.message);
-            self.report(host, ReleaseEvent::Failed(&message));
+            self.report(host, ReleaseEvent::Failed(message));
             return SwitchOutcome::NotRolledBack;
         }
         self.report(host, ReleaseEvent::RolledBack(way.version));
@@ -331,8 +332,8 @@ impl<'a> HostRollout<'a> {
         drop(self.progress.subscribe().wait_for(is_met).await);
     }
 
-    fn report(&self, host: &PreparedHost, event: ReleaseEvent<'_>) {
-        self.job.emit(Event::Release { peer: &host.label, event });
+    fn report(&self, host: &PreparedHost, event: ReleaseEvent) {
+        self.job.emit(Event::Release { peer: host.label.to_string(), event });
     }
 
     fn report_success(&self, host: &PreparedHost, has_switched: bool) {

@@ -2,195 +2,163 @@
 //! it.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::io;
+use std::num::NonZeroU64;
+use std::time::Duration;
 
-use octopii_ssh::internal::{Error, ErrorKind, PortableExclude};
-use octopii_transfer::{Digest, Exclude};
+use octopii_ssh::internal::{Error, PortableExclude, Route, read_value, write_value};
+use octopii_transfer::internal::CopyLinks;
+use octopii_transfer::{AckLevel, TransferPlan};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::outcome::summary::ItemResult;
-use crate::plan::{SendItem, SendItemKind};
+use crate::event::Event;
+use crate::outcome::Outcome;
+use crate::plan::{CopyPlan, Item, ItemKind, Mode, Reporting};
 
 /// From the command.
 #[derive(Serialize, Deserialize)]
-pub enum SourceHostInstruction {
+pub(crate) enum SourceHostInstruction {
     /// Asks what these typed paths stand for.
     Find(Vec<OsString>),
     /// Asks for the entries of a directory.
     List(OsString),
     /// Starts the transfers. Only [`SourceHostReport`]s follow.
-    Send(SendRequest),
+    Send(Box<SendRequest>),
 }
 
-/// The plan for a source host.
+/// The job of a source host.
 #[derive(Serialize, Deserialize)]
 pub struct SendRequest {
-    /// The source host, as the user has typed it.
-    pub host: String,
-    /// The options of `send`, as the user has typed them.
-    pub options: Vec<OsString>,
-    /// The items of the plan.
-    pub sources: Vec<WireItem>,
-    /// The results of the first sources, from earlier logins.
-    pub(crate) finished: Vec<WireItemResult>,
-    /// The destinations that have each of those which any destination has.
-    pub(crate) served: Vec<String>,
-    /// Where the output goes.
-    pub screen: UserScreen,
+    pub(super) options: PortableOptions,
+    pub(super) items: Vec<PortableItem>,
+    pub(super) is_watch: bool,
+    pub(super) reporting: Reporting,
+    /// For each destination, the outcomes of its first items, from earlier logins.
+    pub(super) earlier: Vec<Vec<Outcome>>,
 }
 
-/// A [`SendItem`].
+/// An [`Item`], with its path as typed.
 #[derive(Serialize, Deserialize)]
-pub struct WireItem {
-    path: OsString,
-    kind: WireItemKind,
-    exclude: PortableExclude,
-}
-
-#[derive(Serialize, Deserialize)]
-enum WireItemKind {
-    File,
-    Directory,
-    Unusable(String),
+pub(super) struct PortableItem {
+    pub(super) path: OsString,
+    /// Whether it is a directory, or why it is unusable.
+    pub(super) is_directory: Result<bool, Error>,
+    pub(super) size: Option<u64>,
+    pub(super) exclude: PortableExclude,
 }
 
 /// From the source host.
 #[derive(Serialize, Deserialize)]
 pub enum SourceHostReport {
-    /// A line of its output.
-    Printed(RelayedLine),
-    /// The destinations that the next result covers, and the number of earlier results that stay.
-    /// It precedes the first result of a remote side, and each change of those destinations.
-    Begun {
-        /// The names of the destinations.
-        served: Vec<String>,
-        /// The number of results.
-        kept: usize,
-    },
-    /// The number of sources that a destination has passed, ahead of the results.
-    Ahead(usize),
-    /// What the progress bars show from now on.
-    Bars(Vec<BarState>),
-    /// The result of the next source.
-    Finished(WireItemResult),
-    /// The last report, with the failure of the command.
-    Done(Option<WireFailure>),
+    /// An event of the job.
+    Job(Event),
+    /// An event of the session with the destination at this position.
+    Host(usize, HostEvent),
+    /// The session begins to close.
+    Closing,
+    /// The last report, with the result of the job.
+    Done(Result<(), Error>),
 }
 
-/// A line for the user.
+/// See [`octopii_ssh::internal::Event`].
 #[derive(Serialize, Deserialize)]
-pub enum RelayedLine {
-    /// For standard output, as text or JSON.
-    Result(String),
-    /// Names one of several failures on standard error.
-    Failure(String),
+pub enum HostEvent {
+    /// The data takes this route from now on.
+    Routed(Route),
+    /// The first login has failed.
+    Failed(Error),
+    /// Another login begins.
+    Lost(Error),
 }
 
-/// What the streams of the user's command lead to.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-pub struct UserScreen {
-    /// Whether standard error is a terminal.
-    pub is_terminal: bool,
-    /// Whether both streams are the same terminal, pipe or file.
-    pub is_one_stream: bool,
+/// Declares the options that a source host acts on, each with its getter and its setter.
+macro_rules! portable_options {
+    ($($get:ident $set:ident: $type:ty,)*) => {
+        #[derive(Serialize, Deserialize)]
+        pub(super) struct PortableOptions {
+            $($get: $type,)*
+        }
+
+        impl From<&TransferPlan> for PortableOptions {
+            fn from(plan: &TransferPlan) -> Self {
+                Self { $($get: plan.$get().to_owned(),)* }
+            }
+        }
+
+        impl From<PortableOptions> for TransferPlan {
+            fn from(options: PortableOptions) -> Self {
+                let mut plan = Self::push();
+                $(plan.$set(options.$get);)*
+                plan
+            }
+        }
+    };
 }
 
-/// What one progress bar shows.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub struct BarState {
-    /// The name of the destination.
-    pub label: String,
-    /// The filled part of the bar.
-    pub position: u64,
-    /// The length of the bar.
-    pub total: u64,
-    /// The rate, or what the transfer waits for.
-    pub status: String,
-    /// The files and bytes so far.
-    pub counts: String,
-    /// The file in transfer.
-    pub current: String,
+// The destinations get `link_dest` from the command, with their permits.
+portable_options! {
+    ack set_ack: Option<AckLevel>,
+    allow_changing set_allow_changing: bool,
+    archive set_archive: bool,
+    checksum set_checksum: bool,
+    compress set_compress: Option<i32>,
+    copy_links set_copy_links: CopyLinks,
+    delete set_delete: bool,
+    dry_run set_dry_run: bool,
+    explicit_links set_explicit_links: bool,
+    force set_force: bool,
+    links set_links: bool,
+    max_delete set_max_delete: Option<u64>,
+    name set_name: Option<String>,
+    quorum set_quorum: Option<usize>,
+    rate_limit set_rate_limit: Option<NonZeroU64>,
+    resume set_resume: bool,
+    retries set_retries: u32,
+    source_modes set_source_modes: bool,
+    strict set_strict: bool,
+    timeout set_timeout: Option<Duration>,
 }
 
-/// An [`ItemResult`].
-#[derive(Clone, Serialize, Deserialize)]
-pub struct WireItemResult {
-    digest: Option<[u8; 32]>,
-    is_skipped: bool,
-    is_unchanged: bool,
-    is_partial: bool,
-    is_refused: bool,
-    fault: Option<WireFailure>,
-}
-
-/// An [`Error`] of the source host. The command trusts neither its code nor its text.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct WireFailure {
-    code: u8,
-    message: String,
-}
-
-impl From<&SendItem> for WireItem {
-    fn from(item: &SendItem) -> Self {
-        let kind = match &item.kind {
-            SendItemKind::Directory => WireItemKind::Directory,
-            SendItemKind::Unusable(why) => WireItemKind::Unusable(why.clone()),
-            SendItemKind::File | SendItemKind::Stream(_) => WireItemKind::File,
+impl SendRequest {
+    pub(crate) fn new(plan: &CopyPlan, earlier: Vec<Vec<Outcome>>) -> Self {
+        let portable = |item: &Item| PortableItem {
+            path: item.path.clone().into(),
+            is_directory: match &item.kind {
+                ItemKind::Unusable(error) => Err(error.clone()),
+                _ => Ok(item.is_directory()),
+            },
+            size: item.size,
+            exclude: item.options.exclude().into(),
         };
-        Self { path: item.path.clone().into(), kind, exclude: item.options.exclude().into() }
-    }
-}
-
-impl From<WireItem> for (PathBuf, SendItemKind, Exclude) {
-    fn from(source: WireItem) -> Self {
-        let kind = match source.kind {
-            WireItemKind::File => SendItemKind::File,
-            WireItemKind::Directory => SendItemKind::Directory,
-            WireItemKind::Unusable(why) => SendItemKind::Unusable(why),
-        };
-        (source.path.into(), kind, source.exclude.into())
-    }
-}
-
-impl From<&ItemResult> for WireItemResult {
-    fn from(result: &ItemResult) -> Self {
         Self {
-            digest: result.digest.map(|digest| digest.0),
-            is_skipped: result.is_skipped,
-            is_unchanged: result.is_unchanged,
-            is_partial: result.is_partial,
-            is_refused: result.is_refused,
-            fault: result.failure.as_ref().map(WireFailure::from),
+            options: (&plan.options).into(),
+            items: plan.items.iter().map(portable).collect(),
+            is_watch: matches!(plan.mode, Mode::Watch),
+            reporting: plan.reporting,
+            earlier,
         }
     }
 }
 
-impl From<WireItemResult> for ItemResult {
-    fn from(finished: WireItemResult) -> Self {
-        // The summary counts each source once.
-        let is_good = finished.fault.is_none();
-        Self {
-            directory_transfer: None,
-            is_partial: !is_good && finished.is_partial,
-            digest: finished.digest.map(Digest),
-            is_skipped: finished.is_skipped && is_good,
-            is_unchanged: finished.is_unchanged && is_good && !finished.is_skipped,
-            is_refused: finished.is_refused,
-            failure: finished.fault.map(Error::from),
-        }
+impl SourceHostReport {
+    /// Writes the report to the stream of the job.
+    pub async fn write(&self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+        write(stream, self).await
     }
 }
 
-impl From<&Error> for WireFailure {
-    fn from(failure: &Error) -> Self {
-        Self { code: failure.exit_code(), message: failure.to_string() }
-    }
+/// Outcomes are made for JSON, so all values of the job use it.
+pub(crate) async fn write(
+    stream: &mut (impl AsyncWrite + Unpin),
+    value: &impl Serialize,
+) -> io::Result<()> {
+    write_value(stream, &serde_json::to_string(value)?).await
 }
 
-impl From<WireFailure> for Error {
-    fn from(fault: WireFailure) -> Self {
-        let kinds = [ErrorKind::Usage, ErrorKind::Unknown, ErrorKind::Unreachable];
-        let kind = kinds.into_iter().find(|kind| kind.exit_code() == fault.code);
-        Self::new(kind.unwrap_or(ErrorKind::Failed), fault.message)
-    }
+pub(crate) async fn read<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<T> {
+    Ok(serde_json::from_str(&read_value::<String>(stream).await?)?)
 }

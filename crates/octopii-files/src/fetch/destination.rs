@@ -9,6 +9,8 @@ use octopii_transfer::internal::StoredFiles;
 use octopii_transfer::{Existing, Pipe, TransferPlan, decode_name};
 use octopii_vfs::{FileKind, Vfs};
 
+use super::bundle::BundleFiles;
+
 /// Destination of a fetch.
 #[derive(Debug, Clone)]
 pub(super) struct FetchDestination {
@@ -20,6 +22,8 @@ pub(super) struct FetchDestination {
     pub(super) pipe: Option<Pipe>,
     /// Present in a watch that keeps the user's edits.
     pub(super) stored_files: Option<Arc<StoredFiles>>,
+    /// The files that go into the directory `path`, in place of one file or directory.
+    pub(super) bundle: Option<Arc<BundleFiles>>,
 }
 
 /// The place of a fetched file or directory.
@@ -124,6 +128,7 @@ mod tests {
                 name: "own".into(),
                 pipe: None,
                 stored_files: None,
+                bundle: None,
             };
             let plan = TransferPlan::fetch();
             let place = to.place(&RealVfs, &plan);

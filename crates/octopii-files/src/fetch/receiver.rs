@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii_transfer::internal::check_replaceable;
+use octopii_transfer::internal::{BUNDLE, check_replaceable};
 use octopii_transfer::{
     Destination, Digest, EntryOutcome, Existing, FailureCode, Location, Offer, Pipe, ReceivePolicy,
     ReceivedChunk, ReceivedTree, Refusal, Transfer, TransferError, TransferId, TransferPlan,
@@ -160,17 +160,18 @@ impl ExpectedFetchGuard {
 
 impl FetchReceiver {
     /// Installs the policies for requested transfers. `slots` is the number that the service
-    /// receives at once.
+    /// receives at once, and `per_peer` the number that a peer serves at once.
     pub(crate) fn install(
         transfer: &Transfer,
         vfs: &Arc<dyn Vfs>,
         slots: usize,
+        per_peer: usize,
         monitor: &Arc<Monitor>,
     ) -> Self {
         let receiver = Self {
             expected: ExpectedTransfers::default(),
             claims: Arc::default(),
-            turns: Arc::new(PeerSlots::new(slots.max(1), monitor, "fetches")),
+            turns: Arc::new(PeerSlots::new(slots.max(1), per_peer, monitor, "fetches")),
             vfs: Arc::clone(vfs),
         };
         transfer.receive(PURPOSE, receiver.clone());
@@ -299,7 +300,7 @@ impl ReceivePolicy for FetchReceiver {
 
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
         let ExpectedFetch { to, plan, .. } = &*self.begin(offer.id, &offer.peer)?;
-        if plan.dry_run() {
+        if plan.dry_run() || to.bundle.is_some() {
             return Err(not_requested());
         }
         if to.pipe.is_some() {
@@ -371,6 +372,10 @@ impl TreePolicy for FetchReceiver {
             ));
         }
 
+        if to.bundle.is_some() {
+            return Ok(Self::tree_at(to.path.clone(), BUNDLE.into(), plan));
+        }
+
         let CopyPlace { mut dir, mut name, .. } = self.place(to, plan);
         // A dry run creates no parent. Any other missing directory has the same outcome.
         while offer.dry_run
@@ -387,6 +392,12 @@ impl TreePolicy for FetchReceiver {
     fn terms(&self, offer: &TreeOffer) -> TreeTerms {
         let mut terms = TreeTerms::default();
         match self.find(offer.id, &offer.peer).as_deref() {
+            Some(ExpectedFetch {
+                to: FetchDestination { bundle: Some(files), .. }, plan, ..
+            }) => {
+                terms = TreeTerms::for_bundle(files.clone());
+                terms.precedence = Some(plan.precedence());
+            }
             Some(ExpectedFetch { to, plan, history, .. }) => {
                 terms.needs_exact_name = self.place(to, plan).needs_exact_name(plan);
                 let possible_copy = to.possible_copy(&*self.vfs, plan);

@@ -73,6 +73,7 @@ impl Fetch {
             name: decode_name(&name),
             pipe: None,
             stored_files: None,
+            bundle: None,
         };
         Self { node, peers, content, to, plan: TransferPlan::fetch(), dials_once: false }
     }

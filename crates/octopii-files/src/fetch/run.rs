@@ -12,6 +12,7 @@ use octopii_transfer::{Digest, Existing, TransferError};
 use octopii_transport::{Address, ConnectError, Executor};
 use serde::de::DeserializeOwned;
 
+use super::bundle::PULL_BUNDLE;
 use super::caller::FetchTurn;
 use super::claims::FetchClaim;
 use super::error::FetchError;
@@ -82,7 +83,7 @@ impl Fetch {
 
     /// Waits for earlier fetches to the same destination, which can make a transfer needless.
     async fn in_turn(&self) -> Result<Fetched, FetchError> {
-        if self.to.pipe.is_some() || self.plan.dry_run() {
+        if self.to.pipe.is_some() || self.to.bundle.is_some() || self.plan.dry_run() {
             return self.ask_all().await;
         }
         let receiver = self.node.receiver.clone();
@@ -208,7 +209,7 @@ impl Fetch {
             Requested::Path(path) => FetchClaim::Shared(node_id, path.into()),
             Requested::Digest(digest) => FetchClaim::Digest(*digest),
         });
-        request.options.no_resume |= resuming.is_none();
+        request.options.no_resume |= resuming.is_none() && self.to.bundle.is_none();
         let ended = tokio::select! {
             biased;
             ended = self.call(peer, request.clone(), reports) => ended,
@@ -294,7 +295,12 @@ impl Fetch {
     ) -> Result<(), FetchError> {
         let rpc = &self.node.rpc;
         let method = if self.plan.allow_changing() { PULL_CHANGING } else { PULL };
-        let events = rpc.server_stream(peer, method, &request, LONGEST).await;
+        let events = match &self.to.bundle {
+            Some(files) => {
+                rpc.server_stream(peer, PULL_BUNDLE, &(request, &files.paths), LONGEST).await
+            }
+            None => rpc.server_stream(peer, method, &request, LONGEST).await,
+        };
         self.read(peer, events, reports).await.map_err(|status| FetchError::of_call(peer, status))
     }
 

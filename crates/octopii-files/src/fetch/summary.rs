@@ -14,7 +14,7 @@ use serde_bytes::ByteBuf;
 /// Maximum length of a path in a message, in bytes.
 pub(super) const MAX_PATH: usize = 4096;
 /// Maximum number of entries in a [`Summary`], and of characters in the text of one.
-const MAX_ENTRIES: usize = 128;
+const MAX_ENTRIES: usize = TreeReport::MAX_LISTED;
 const MAX_TEXT: usize = 160;
 
 /// A [`SenderReport`] as it is sent.
@@ -68,8 +68,10 @@ impl Summary {
     /// Checks the limits, and separates the warnings from the failures.
     pub(super) fn decode(self) -> SenderReport {
         let Self { sent_bytes, resumed_bytes, failed, omitted, failures: entries } = self;
+        // A share of version 0.1.6 sends at most 128 entries.
         let may_lack_warnings = entries
-            .get(MAX_ENTRIES - 1)
+            .last()
+            .filter(|_| entries.len() == 128 || entries.len() >= MAX_ENTRIES)
             .is_some_and(|(_, code, _)| !is_minor(FailureReason::from_u16(*code)));
 
         let mut failures = Vec::new();

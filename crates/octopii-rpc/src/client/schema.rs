@@ -20,7 +20,7 @@ impl Client {
     /// Returns whether the types of a call need a check. JSON contains its types, and consensus has
     /// its own formats.
     pub(super) fn checks(&self, encoding: Encoding) -> bool {
-        encoding == Encoding::Native && self.kind == StreamKind::Rpc
+        encoding == Encoding::Native && self.kind == StreamKind::Rpc && !self.has_same_types
     }
 
     pub(super) fn versions(&self, response: ProbeFn) -> TypeVersions {

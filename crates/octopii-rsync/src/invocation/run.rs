@@ -182,7 +182,7 @@ fn plan_login(
         paths: vec![host],
         task: Task::Rsync,
         file: None,
-        more: Vec::new(),
+        shared: Vec::new(),
         // Both ends check their own paths, as their options ask.
         links: LinkPolicy::Insecure,
         suspects: Vec::new(),

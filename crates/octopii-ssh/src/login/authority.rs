@@ -3,6 +3,7 @@
 //! Only the certificates for ssh ignore the clock. They are valid from 1970 to 9999, so the
 //! standard verifier accepts them.
 
+use crate::remote::shares::encode_paths;
 use octopii_sha256::internal::sha256;
 use octopii_transport::{ClusterAuthority, Identity, NodeId, PeerRole};
 
@@ -62,7 +63,6 @@ impl SessionPlan {
             path: target.path.clone().into(),
             task: self.task,
             file: self.file.clone(),
-            more: self.more.clone(),
             links: self.links,
             suspects: self.suspects.clone(),
             tcp: self.transport == Transport::Tcp,
@@ -73,7 +73,10 @@ impl SessionPlan {
             proxied: false,
             login: 0,
             source: None,
-            job: self.job.clone(),
+            job: self
+                .shared
+                .get(index)
+                .map_or_else(|| self.job.clone(), |typed| encode_paths(typed)),
         }
     }
 }

@@ -52,7 +52,7 @@ fn plan() -> SessionPlan {
         paths: Vec::new(),
         task: Task::Share { archive: false, copied: Default::default() },
         file: None,
-        more: Vec::new(),
+        shared: Vec::new(),
         links: LinkPolicy::Checked,
         suspects: Vec::new(),
         job: Vec::new(),

@@ -88,8 +88,6 @@ pub(crate) struct Request {
     pub(crate) task: Task,
     /// Name of the only file that the command sends.
     pub(crate) file: Option<OsString>,
-    /// Further paths to share.
-    pub(crate) more: Vec<OsString>,
     /// The symbolic links that the remote side follows, if it runs as root.
     pub(crate) links: LinkPolicy,
     /// The patterns to compare with the path.
@@ -133,7 +131,8 @@ pub enum Task {
     Receive(ReceivePermissions),
     /// The same for the files of another host. The job holds the `Permits`.
     ReceiveFrom(ReceivePermissions),
-    /// Lets the command read the path, and what the `copied` links in it lead to.
+    /// Lets the command read what its user can, and follows the `copied` links in directories. The
+    /// job holds the typed paths.
     Share {
         /// Whether the host also sends owners and other privileged metadata.
         archive: bool,
@@ -194,10 +193,6 @@ pub(crate) struct Started {
     pub(crate) addr: SocketAddr,
     /// Whether the ssh connection has arrived at this IP address. If not, it is a loopback address.
     pub(crate) is_known: bool,
-    /// Path with which the command fetches or lists what is shared.
-    pub(crate) shared: String,
-    /// The same for as many of the further paths as the host shares, in their order.
-    pub(crate) more: Vec<String>,
     /// The answer to the job. Like the job, it belongs to a crate above this one.
     pub(crate) answer: Vec<u8>,
 }

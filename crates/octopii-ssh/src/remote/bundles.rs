@@ -1,17 +1,15 @@
 //! Receives bundles of small files. They go into the destination itself, as single files do.
 
 use std::ffi::OsStr;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use octopii_transfer::internal::BUNDLE;
-use octopii_transfer::internal::rules::{AcceptedNames, RootKind, RuleSet, SharedRoot};
+use octopii_transfer::internal::rules::AcceptedNames;
 use octopii_transfer::{
-    Existing, ReceivedTree, Refusal, TreeDestination, TreeOffer, TreePolicy, TreeTerms,
+    Digest, Existing, ReceivedTree, Refusal, TreeDestination, TreeOffer, TreePolicy, TreeTerms,
 };
 use octopii_transport::NodeId;
-use octopii_vfs::DirHandle;
 
 use super::limits::PermitEnforcer;
 use crate::node::NOT_REQUESTED;
@@ -40,9 +38,7 @@ impl TreePolicy for BundlePolicy {
     }
 
     fn terms(&self, _: &TreeOffer) -> TreeTerms {
-        let mut terms = TreeTerms::default();
-        terms.root = RootKind::Shared(Arc::new(self.clone()));
-        terms.rules = RuleSet::Bundle(Arc::new(self.clone()));
+        let mut terms = TreeTerms::for_bundle(Arc::new(self.clone()));
         terms.precedence = self.limits.as_ref().map(|limits| limits.precedence);
         terms.refuses_archive = !self.archive;
         terms
@@ -50,30 +46,7 @@ impl TreePolicy for BundlePolicy {
 }
 
 impl AcceptedNames for BundlePolicy {
-    fn accepts(&self, name: &OsStr) -> bool {
+    fn accepts(&self, name: &OsStr, _: u64, _: Digest) -> bool {
         self.limits.as_ref().is_none_or(|limits| limits.permits_file(name))
-    }
-}
-
-impl SharedRoot for BundlePolicy {
-    fn is_new(&self) -> bool {
-        false
-    }
-
-    /// Any later bundle removes the hidden files of an interrupted one.
-    fn key(&self) -> u32 {
-        0
-    }
-
-    fn requests_files(&self) -> bool {
-        true
-    }
-
-    fn open(&self, base: DirHandle, _: &Path) -> io::Result<DirHandle> {
-        Ok(base)
-    }
-
-    fn behind_link(&self, _: &Path) -> Option<PathBuf> {
-        None
     }
 }

@@ -6,9 +6,12 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::BoxFuture;
 use octopii_files::internal::releases::Installed;
 use octopii_files::internal::{FileNode, FileNodeBuilder};
+use octopii_rpc::Router;
+use octopii_transport::{Executor, NodeId};
 use tokio::io::DuplexStream;
 
 use crate::delegation::Delegation;
+use crate::paths::foreign_links::LinkPolicy;
 
 /// Does the jobs of `Task::Rsync`, `Task::Release` and a source host. This crate carries them as
 /// bytes.
@@ -21,6 +24,9 @@ pub trait JobHandler {
         builder: FileNodeBuilder,
         node: Arc<OnceLock<FileNode>>,
     ) -> io::Result<(FileNodeBuilder, Vec<u8>)>;
+
+    /// Returns the methods with which the `client` of `Task::Share` finds its sources.
+    fn serve_sources(&self, client: NodeId, links: LinkPolicy, executor: &Executor) -> Router;
 
     /// Decodes the job of `Task::Release`.
     fn after_switch(&self, job: &[u8]) -> io::Result<AfterSwitch>;

@@ -1,14 +1,12 @@
 //! Starts the node of a host, which permits the task of the command and nothing else.
 
-use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use octopii_files::internal::{FileNode, FileNodeBuilder, direct};
-use octopii_transfer::internal::CopyLinks;
-use octopii_transport::Identity;
 use octopii_transport::internal::Tunnels;
+use octopii_transport::{Executor, Identity};
 use tokio::time::Instant;
 
 use super::RemoteSide;
@@ -16,11 +14,10 @@ use super::destination::InboxDir;
 use super::inbox;
 use super::jobs::JobHandler;
 use super::limits::PermitEnforcer;
-use super::shares::SharedPaths;
+use super::shares;
 use crate::error::Error;
 use crate::machine::Machine;
 use crate::node::{self, NodeNetworkConfig, TemporaryNode};
-use crate::paths::advice;
 use crate::paths::mistakes::check_new_names;
 use crate::paths::shell::expand_home;
 use crate::protocol::message::{PORT_WAIT, Request, Started, Task};
@@ -31,8 +28,8 @@ const PORT_CHECK: Duration = Duration::from_millis(50);
 /// A task with its paths. These are prepared once, even if the node needs a second start.
 struct PreparedTask<'a> {
     request: &'a Request,
-    shares: SharedPaths,
     destination: InboxDir,
+    executor: &'a Executor,
     jobs: &'a dyn JobHandler,
     /// Set when the node runs.
     node: Arc<OnceLock<FileNode>>,
@@ -52,12 +49,6 @@ pub(super) async fn start(
     let identity = Identity::from_pem(&request.identity).map_err(Error::failed)?;
 
     check_path(request)?;
-    let typed = [&request.path].into_iter().chain(&request.more);
-    let mut shares = SharedPaths::default();
-    if matches!(task, Task::Share { .. }) {
-        shares = SharedPaths::find(typed.clone(), request.links)?;
-    }
-    warn_of_links(task, typed.take(shares.fetched.len().max(1)));
 
     let login_ip = machine.login_address();
     let ip = login_ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
@@ -70,8 +61,8 @@ pub(super) async fn start(
 
     let prepared = PreparedTask {
         request,
-        shares,
         destination,
+        executor,
         jobs,
         node: Arc::default(),
         answer: OnceLock::new(),
@@ -101,12 +92,9 @@ pub(super) async fn start(
     }
     prepared.node.get_or_init(|| local.node().clone());
 
-    let mut answers = prepared.shares.fetched.into_iter();
     let started = Started {
         addr: local.node().local_addr(),
         is_known: login_ip.is_some(),
-        shared: answers.next().unwrap_or_default(),
-        more: answers.collect(),
         answer: prepared.answer.into_inner().unwrap_or_default(),
     };
     Ok((local, started))
@@ -125,7 +113,9 @@ impl PreparedTask<'_> {
                 Ok(inbox::install(builder, &self.destination, *client, consent, limits))
             }
             Task::Share { archive, copied } => {
-                Ok(self.shares.install(builder, *client, archive, copied.selected()))
+                let share = shares::open(job, *client, archive, copied.selected());
+                let router = self.jobs.serve_sources(*client, self.request.links, self.executor);
+                Ok(builder.share_path(share).router(router))
             }
             Task::Rsync => {
                 let (builder, answer) =
@@ -157,20 +147,11 @@ async fn reclaim(machine: &dyn Machine, addr: SocketAddr) -> SocketAddr {
 /// Fails if the path of the request is a mistake.
 fn check_path(request: &Request) -> Result<(), Error> {
     match request.task {
-        // Its paths are in the job.
-        Task::Rsync => return Ok(()),
-        Task::Share { .. } => {}
+        // Their paths are in the job.
+        Task::Rsync | Task::Share { .. } => return Ok(()),
         Task::Receive(_) | Task::ReceiveFrom(_) | Task::Release => check_new_names(&request.path)?,
     }
     let path = expand_home(&request.path)?;
     request.links.check(&path)?;
     request.suspects.iter().try_for_each(|suspect| suspect.check(&path))
-}
-
-/// Warns of the symbolic links among the `typed` paths, if the task keeps all other links.
-fn warn_of_links<'a>(task: Task, typed: impl Iterator<Item = &'a OsString>) {
-    if matches!(task, Task::Share { archive: true, copied } if copied.selected() != CopyLinks::All)
-    {
-        advice::warn_of_followed_links(typed.filter_map(|typed| expand_home(typed).ok()));
-    }
 }

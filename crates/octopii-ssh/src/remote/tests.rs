@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use futures_util::future::BoxFuture;
 use octopii_files::internal::FileNodeBuilder;
-use octopii_rpc::{Bincode, Codec};
+use octopii_rpc::{Bincode, Codec, Router};
 use octopii_transfer::{Exclude, TransferPlan};
 use octopii_transport::{ClusterAuthority, NodeId, PeerRole};
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use crate::paths::foreign_links::LinkPolicy;
 use crate::protocol::message::ReceivePermissions;
 use crate::protocol::permits::{Permit, Permits};
 
-/// The tests give no task with a job.
+/// The tests give no task with a job, and search for no sources.
 struct NoJobs;
 
 impl JobHandler for NoJobs {
@@ -30,6 +30,10 @@ impl JobHandler for NoJobs {
         _: Arc<OnceLock<FileNode>>,
     ) -> io::Result<(FileNodeBuilder, Vec<u8>)> {
         unreachable!()
+    }
+
+    fn serve_sources(&self, _: NodeId, _: LinkPolicy, _: &Executor) -> Router {
+        Router::new()
     }
 
     fn after_switch(&self, _: &[u8]) -> io::Result<AfterSwitch> {
@@ -117,7 +121,6 @@ impl Scene {
             path: self.path("there").into(),
             task,
             file: None,
-            more: Vec::new(),
             links: LinkPolicy::Checked,
             suspects: Vec::new(),
             job,
@@ -173,13 +176,17 @@ fn only_the_command_can_write_and_only_as_it_has_asked() {
 fn only_the_command_can_read_and_nobody_can_write() {
     let scene = Scene::new();
     scene.runtime.block_on(Box::pin(async {
-        let remote = scene.remote(Task::plain_share()).await;
+        let job = shares::encode_paths(&[scene.path("there").into()]);
+        let remote = scene.remote_with(Task::plain_share(), job).await;
         let addr = remote.local_addr();
         let other = scene.node(&scene.authority, OTHER_HOST).await;
-        other.fetch(addr, "there", scene.path("copy")).await.unwrap_err();
+        let typed = |path| scene.path(path).to_str().unwrap().to_owned();
+        other.fetch(addr, typed("there"), scene.path("copy")).await.unwrap_err();
         let client = scene.node(&scene.authority, CLIENT).await;
-        client.fetch(addr, "there/../site", scene.path("copy")).await.unwrap_err();
-        client.fetch(addr, "there", scene.path("copy")).await.unwrap();
+        for other in ["there/../site", "site"] {
+            client.fetch(addr, typed(other), scene.path("copy")).await.unwrap_err();
+        }
+        client.fetch(addr, typed("there"), scene.path("copy")).await.unwrap();
         scene.is_refused(&client, addr, "has not asked").await;
         // The host cannot use the connection of a pull to send something else.
         let connections = remote.connections();

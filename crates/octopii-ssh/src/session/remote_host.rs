@@ -46,9 +46,6 @@ pub(crate) struct HostState {
 #[derive(Debug, Clone)]
 pub(crate) struct ReachedHost {
     pub(crate) addr: SocketAddr,
-    /// Paths with which the node fetches or lists what the host shares: the first of the requested
-    /// ones, at least one.
-    pub(crate) shared: Vec<String>,
     pub(crate) answer: Vec<u8>,
 }
 
@@ -127,6 +124,16 @@ impl RemoteHost {
         self.loss().is_none()
     }
 
+    /// Waits until the host is lost, and returns why.
+    pub async fn until_lost(&self) -> Error {
+        loop {
+            self.until(|state| state.loss.is_some()).await;
+            if let Some(loss) = self.loss() {
+                return loss;
+            }
+        }
+    }
+
     /// Waits until the host is lost, or has not answered for a few seconds.
     pub async fn until_silent(&self) {
         self.until(|state| state.is_silent || state.loss.is_some()).await;
@@ -152,7 +159,7 @@ impl Reconnect for LoginsOnDemand {
     fn until_lost(&self, peer: SocketAddr) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             match self.find(peer) {
-                Some(host) => host.until(|state| state.loss.is_some()).await,
+                Some(host) => drop(host.until_lost().await),
                 None => std::future::pending().await,
             }
         })

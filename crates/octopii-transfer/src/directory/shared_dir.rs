@@ -64,6 +64,10 @@ impl SharedDir {
         hash_file(&self.0.root, path, len, advance)
     }
 
+    pub(crate) fn can_send(path: &Path) -> bool {
+        check(path).is_ok()
+    }
+
     /// Returns the regular file at `path` for a transfer, or `None` for a directory.
     pub(crate) fn file(&self, path: &Path) -> Result<Option<DirFile>, SourceError> {
         let found = self.attributes(path).map_err(|error| match error.kind() {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 ///
 /// For a directory, `sent` and `verified` count the files with an outcome, and the verified parts
 /// of large ones. `total` is known when the sender has read the whole directory.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Progress {
     /// Address of the receiver.
     pub peer: SocketAddr,
@@ -44,7 +45,7 @@ impl Progress {
 }
 
 /// Files of a directory in transfer.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TreeProgress {
     /// Number of files found so far. It can grow until [`TreeProgress::complete`] is set.
     pub found: u64,
@@ -59,7 +60,7 @@ pub struct TreeProgress {
 }
 
 /// Phase of a transfer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Phase {
     /// Connecting to the peer, and waiting for its answer to the offer.

@@ -10,7 +10,10 @@ use super::tags::Tag;
 use crate::{Digest, Refusal, TransferId};
 
 /// Guarantee of a receiver for an acknowledged chunk. Each level includes the previous ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
 pub enum AckLevel {
     /// All blocks are verified and stored.
     ///

@@ -82,6 +82,7 @@ async fn start(
         class_of: method_classes::class_of,
         shares,
         takes_any_order,
+        is_for_one_command: false,
     };
     let inbox = Arc::new(Inbox::new(disk.config.chunk_queue));
     let files = FileServices::start(&endpoint, options, &mut router, |transfer| {

@@ -108,6 +108,21 @@ impl Default for PairingOptions {
     }
 }
 
+/// What the command chooses for the node of a pairing.
+#[derive(Debug, Clone)]
+pub struct PairingSetup {
+    /// The file system.
+    pub vfs: Arc<dyn Vfs>,
+    /// Whether the other side can send several items at the same time.
+    pub takes_any_order: bool,
+}
+
+impl Default for PairingSetup {
+    fn default() -> Self {
+        Self { vfs: RealVfs::shared(), takes_any_order: false }
+    }
+}
+
 #[derive(Debug)]
 enum PairingRole {
     Issuer { patience: Duration, reusable: bool },
@@ -154,7 +169,7 @@ impl Pairing {
         options: PairingOptions,
     ) -> Result<Self, PairingError> {
         let lifetime = (!options.reusable).then_some(options.lifetime);
-        Self::issue_for(lifetime, runtime, permits, options, RealVfs::shared()).await
+        Self::issue_for(lifetime, runtime, permits, options, PairingSetup::default()).await
     }
 
     /// Issues a ticket that expires after `lifetime`, even if it is reusable. For the command; no
@@ -166,7 +181,7 @@ impl Pairing {
         runtime: &OctopiiRuntime,
         permits: TicketUse,
         options: PairingOptions,
-        vfs: Arc<dyn Vfs>,
+        setup: PairingSetup,
     ) -> Result<Self, PairingError> {
         let key = own_key(runtime, &options).await?;
         let expires = lifetime.map(|lifetime| runtime.executor().deadline(lifetime));
@@ -177,7 +192,7 @@ impl Pairing {
             if has_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
         let start_at = |bind| {
             let authority = Some(Arc::clone(&authority));
-            start(runtime, &identity, bind, &options, Arc::clone(&vfs), authority)
+            start(runtime, &identity, bind, &options, setup.clone(), authority)
         };
         let started = match options.bind {
             Some(bind) => start_at(bind).await,
@@ -209,10 +224,10 @@ impl Pairing {
         ticket: &Ticket,
         options: PairingOptions,
     ) -> Result<Self, PairingError> {
-        Self::join_on(runtime, ticket, options, RealVfs::shared()).await
+        Self::join_on(runtime, ticket, options, PairingSetup::default()).await
     }
 
-    /// Like [`join`](Self::join), with a file system for the node. For the command; no
+    /// Like [`join`](Self::join), with the setup of its node. For the command; no
     /// part of the API.
     #[doc(hidden)]
     #[compile_once]
@@ -220,7 +235,7 @@ impl Pairing {
         runtime: &OctopiiRuntime,
         ticket: &Ticket,
         options: PairingOptions,
-        vfs: Arc<dyn Vfs>,
+        setup: PairingSetup,
     ) -> Result<Self, PairingError> {
         let key = own_key(runtime, &options).await?;
         let transport = options.endpoint.transport;
@@ -228,7 +243,7 @@ impl Pairing {
             join_with_ticket_over(transport, runtime.executor(), ticket, key, JOIN_TIMEOUT).await;
         let (identity, issuer) = joined.map_err(|e| PairingError::of_join(e, ticket))?;
         let bind = octopii_files::internal::client_bind_address(&[issuer]);
-        let (node, dir) = start(runtime, &identity, bind, &options, vfs, None).await?;
+        let (node, dir) = start(runtime, &identity, bind, &options, setup, None).await?;
         Ok(Self { node, ticket: ticket.clone(), role: PairingRole::Holder { issuer }, _dir: dir })
     }
 

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use octopii::internal::decode_saved;
 
 use super::syntax::{arguments_of, known_names};
-use crate::plan::sources;
+use octopii_copy::internal::find_all;
+use octopii_ssh::internal::paths::LinkPolicy;
 
 /// Maximum number of configuration files to read. They can include each other.
 const MAX_FILES: usize = 1000;
@@ -41,7 +42,8 @@ fn configured(dir: &Path, config: PathBuf) -> Vec<String> {
         names.extend(arguments_of("Host", &text));
         for pattern in arguments_of("Include", &text) {
             let pattern = dir.join(octopii::internal::expand_home(pattern));
-            waiting.extend(sources::expand(&pattern).unwrap_or_default());
+            let found = find_all(&[pattern.into()], LinkPolicy::Insecure).into_iter().flatten();
+            waiting.extend(found.filter(|it| it.error().is_none()).map(|it| it.path.into()));
         }
     }
     names

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii::internal::ECHO;
 use octopii::rpc::RpcClient;
-use octopii_ssh::internal::{PeerName, measure};
+use octopii_ssh::internal::measure;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -52,9 +52,12 @@ pub(super) async fn show(
     let calls: Vec<_> = peers.iter().copied().map(call).collect();
     let bars = TransferBars::new(
         demo.output,
-        &Vec::from_iter(peers.iter().map(|&addr| (PeerName::node(&addr.into()), addr))),
+        &Vec::from_iter(peers.iter().map(|&addr| (addr.to_string(), addr))),
     );
-    let results = demo.node.transfer_to_all(&file, peers).on_progress(bars.callback()).await;
+    let bars = std::sync::Arc::new(bars);
+    let shown = std::sync::Arc::clone(&bars);
+    let results =
+        demo.node.transfer_to_all(&file, peers).on_progress(move |now| shown.update(&now)).await;
     bars.clear();
     is_sent.send_replace(true);
     let mut round_trips = Vec::new();

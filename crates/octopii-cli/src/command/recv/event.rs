@@ -2,7 +2,7 @@
 
 use octopii::transfer::{ReceivedChunk, ReceivedTree};
 
-use crate::delivery::printer;
+use crate::delivery::received;
 use crate::exit::Failure;
 use crate::output::Output;
 
@@ -16,8 +16,8 @@ pub(super) enum ReceiveEvent {
 impl ReceiveEvent {
     pub(super) fn print(&self, output: Output) {
         match self {
-            Self::File(chunk) => printer::received_file(output, chunk),
-            Self::Tree(tree) => printer::received_directory(output, tree),
+            Self::File(chunk) => received::file(output, chunk),
+            Self::Tree(tree) => received::directory(output, tree),
             Self::End(_) => {}
         }
     }

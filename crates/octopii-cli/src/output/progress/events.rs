@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use octopii::transfer::{Phase, Progress};
-use octopii_ssh::internal::PeerName;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -37,8 +36,8 @@ struct PeerProgress {
 struct EventThrottle(BTreeMap<SocketAddr, Instant>);
 
 impl ProgressEventPrinter {
-    pub(super) fn new(output: Output, path: &Path, peers: &[(PeerName, SocketAddr)]) -> Self {
-        let labels = peers.iter().map(|(label, addr)| (*addr, label.to_string())).collect();
+    pub(super) fn new(output: Output, path: &Path, peers: &[(String, SocketAddr)]) -> Self {
+        let labels = peers.iter().map(|(label, addr)| (*addr, label.clone())).collect();
         Self { output, path: path.to_owned(), labels, peers: Mutex::default() }
     }
 

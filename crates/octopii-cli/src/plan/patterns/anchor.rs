@@ -1,13 +1,10 @@
 //! Patterns that begin in another directory than the one to send.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use octopii::transfer::Exclude;
-
-/// Maximum number of entries that [`find`] reads. It only looks for a mistake.
-pub(crate) const MAX_READ: usize = 10_000;
+use octopii_copy::internal::{DirectoryEntries, MAX_READ};
 
 /// Returns the patterns for the content of `dir` that mean the same as a line of the `.gitignore`
 /// in `base`. Both paths have no symbolic links.
@@ -35,17 +32,6 @@ pub(super) fn rebase(pattern: &str, base: &Path, dir: &Path) -> Vec<String> {
         }
         _ => vec![pattern.to_owned()],
     }
-}
-
-/// The names in a directory, each with whether it is a directory. Empty if it is unreadable, which
-/// the transfer reports.
-pub(crate) type DirectoryEntries = Vec<(OsString, bool)>;
-
-pub(crate) fn local_entries(dir: &Path) -> DirectoryEntries {
-    let entries = dir.read_dir().into_iter().flatten().flatten().take(MAX_READ);
-    entries
-        .map(|entry| (entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir())))
-        .collect()
 }
 
 /// Returns an entry that the pattern `/{pattern}` matches, and `except` does not.

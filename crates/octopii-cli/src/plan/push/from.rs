@@ -2,11 +2,14 @@
 //! what its paths lead to.
 
 use std::ffi::OsString;
+use std::io;
 use std::path::{Path, PathBuf};
 
-use octopii::transfer::{Depth, Exclude, display_path};
-use octopii_copy::internal::{DelegatedPlan, SendItem, SendItemKind};
-use octopii_sha256::internal::HashCache;
+use octopii::transfer::display_path;
+use octopii_copy::internal::{
+    CopyPlan, DelegatedPlan, DirectoryEntries, Found, FoundKind, Item, ItemKind, SourceHost,
+    SourcePlanner,
+};
 use octopii_ssh::internal::{HostPath, Permit, Permits, SessionPlan, Task};
 
 use super::hosts::{consent, only_file, suspect_patterns, warn_of_slashes};
@@ -14,83 +17,45 @@ use super::items::{
     check_names_differ, name_at_peer, report_excluded, select_listed, tell_of_each_other,
 };
 use super::operands::{ONE_NAME, SendOperands};
-use super::sources::{FoundSource, FoundSourceKind, are_matches, locate};
-use super::{PushContent, check_options, send_options};
+use super::{SendPlan, check_options, send_options, warn_of_links};
 use crate::args::SendArgs;
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::output::Output;
-use crate::output::command_line::TYPED;
+use crate::output::command_line::was_typed;
+use crate::plan::list::{self, PathList};
 use crate::plan::mistakes::looks_remote;
-use crate::plan::patterns::{DirectoryEntries, FilterPatterns, PathKind, TransferEnd};
-use crate::plan::{Plan, list, over_ssh};
+use crate::plan::over_ssh;
+use crate::plan::patterns::{FilterPatterns, PathKind, TransferEnd};
 
-/// The options that the source host gets as they are typed.
-const CARRIED: [&str; 28] = [
-    "ack",
-    "allow-changing",
-    "archive",
-    "as",
-    "checksum",
-    "compress",
-    "copy-links",
-    "copy-unsafe-links",
-    "delete",
-    "dry-run",
-    "force",
-    "json",
-    "limit-rate",
-    "links",
-    "max-delete",
-    "no-compress",
-    "no-links",
-    "no-resume",
-    "perms",
-    "progress-events",
-    "quiet",
-    "quorum",
-    "resume",
-    "retries",
-    "strict",
-    "timeout",
-    "verbose",
-    "watch",
-];
-
-/// The options that the user's machine acts on, or that have no effect. All others are refused.
-const LOCAL: [&str; 16] = [
-    "data-port",
-    "exclude",
-    "exclude-from",
-    "files-from",
-    "from",
-    "hard-links",
-    "include",
-    "include-from",
-    "insecure-links",
-    "link-dest",
-    "no-upload",
-    "progress",
-    "recursive",
-    "rsh",
-    "source-id",
-    "transport",
+/// The options that do not work with a source host, after the advice for them.
+const REFUSED: [(&str, &[&str]); 3] = [
+    ("write the data to a file on the source host, and send the file", &["stdin", "exec"]),
+    (
+        "run `octopii send --release` on the source host, or fetch the directory with `octopii get`",
+        &["release", "exec-after", "batch", "undo-on-failure", "hook-timeout"],
+    ),
+    (
+        "the destinations are ssh hosts, so leave out this option",
+        &["to-all", "node", "identity", "keep", "ttl", "listen", "advertise", "tcp"],
+    ),
 ];
 
 /// The arguments of `send --from`, checked as far as that needs no host.
 pub(crate) struct RemoteSources {
     pub(crate) host: HostPath,
     /// The sources, as typed.
-    pub(crate) paths: Vec<PathBuf>,
+    paths: Vec<PathBuf>,
     pub(crate) destinations: SessionPlan,
     args: SendArgs,
     patterns: FilterPatterns,
-    listed: Option<Vec<(PathBuf, Depth)>>,
+    list: Option<PathList>,
+    output: Output,
 }
 
 impl RemoteSources {
     /// Finds the usage errors, and reads the lists and the files of patterns.
-    pub(crate) fn new(host: HostPath, args: SendArgs) -> Result<Self, Failure> {
+    pub(crate) fn new(host: HostPath, args: SendArgs, output: Output) -> Result<Self, Failure> {
         refuse_other_options()?;
         let operands = SendOperands::parse(&args)?;
         forbid(
@@ -105,66 +70,55 @@ impl RemoteSources {
         let flags = &args.transfer;
         let followed = flags.ssh.followed.policy();
         let patterns = FilterPatterns::read(&flags.patterns.0, &paths, followed)?;
-        let list = flags.files_from.as_ref();
-        let listed =
-            list.map(|list| list::read_for_peer(list, flags.recursive, followed)).transpose()?;
+        let read_list =
+            |list: &PathBuf| PathList::read(list, flags.recursive, followed)?.for_peer();
+        let list = flags.files_from.as_ref().map(read_list).transpose()?;
         let task = Task::ReceiveFrom(consent(&args));
         let suspects = suspect_patterns(&args, &patterns, paths.iter().map(PathBuf::as_path));
         let destinations =
             SessionPlan { suspects, ..over_ssh(hosts, task, &flags.ssh, Some(flags)) };
-        Ok(Self { host, paths, destinations, args, patterns, listed })
+        Ok(Self { host, paths, destinations, args, patterns, list, output })
     }
 
     /// Makes the plan for what the host has `found` for each path, and prints the paths that the
-    /// patterns exclude. `list` reads a directory of the host.
-    pub(crate) async fn plan(
+    /// patterns exclude. `entries` reads a directory of the host.
+    async fn plan_for(
         &self,
-        found: Vec<Vec<FoundSource>>,
-        list: &impl AsyncFn(&Path) -> DirectoryEntries,
-        output: Output,
+        found: Vec<Vec<Found>>,
+        entries: &impl AsyncFn(&Path) -> DirectoryEntries,
     ) -> Result<DelegatedPlan, Failure> {
         let args = &self.args;
-        let found = self.check_matches(found)?;
+        if let Some((typed, _)) = self.paths.iter().zip(&found).find(|(_, all)| all.is_empty()) {
+            let why = Failure::at(typed, "nothing matches the wildcards");
+            return Err(self.explain_missing(typed, &why));
+        }
+        let found: Vec<_> = found.into_iter().flatten().collect();
         let is_alone = found.len() == 1;
         forbid(args.name.is_some() && !is_alone, ONE_NAME)?;
 
-        let items = self.items(found, output)?;
+        let items = self.items(found, entries).await?;
         check_options(args, &items, false)?;
-        for item in items.iter().filter(|item| item.is_directory()) {
-            let below = async |below: &Path| list(&item.path.join(below)).await;
-            self.patterns.check_readings(&item.path, is_alone, &below).await?;
-        }
-
         let hosts = &self.destinations.paths;
         warn_of_slashes(args, hosts, &items);
         let file = only_file(args, hosts, &items, is_alone);
         let permits = self.permits(&items);
-        let plan = Plan::of_items(args, items, self.destinations.clone());
+
+        let route = Route::Hosts(self.destinations.clone());
+        let plan = SendPlan::of_items(args, items, send_options(args), route, self.output);
         plan.check_quorum()?;
         plan.warn_of_surprises();
-        let mode = plan.for_engine().mode;
-        Ok(DelegatedPlan { items: plan.content.items, options: plan.options, mode, permits, file })
+        Ok(DelegatedPlan { plan: plan.copy, permits, file })
     }
 
-    /// Fails if the host names a path that the user has not asked for.
-    fn check_matches(&self, found: Vec<Vec<FoundSource>>) -> Result<Vec<FoundSource>, Failure> {
-        let mut answers = self.paths.iter().zip(&found);
-        let is_as_typed = answers.all(|(typed, matches)| are_matches(typed, matches));
-        if found.len() != self.paths.len() || !is_as_typed {
-            let login = self.host.login();
-            return Err(Failure::failed(format!(
-                "the source host {login} offered different paths than you typed, so nothing was \
-                 sent: check the Octopii binary on that host"
-            )));
-        }
-        Ok(found.into_iter().flatten().collect())
-    }
-
-    fn items(&self, found: Vec<FoundSource>, output: Output) -> Result<Vec<SendItem>, Failure> {
+    async fn items(
+        &self,
+        found: Vec<Found>,
+        entries: &impl AsyncFn(&Path) -> DirectoryEntries,
+    ) -> Result<Vec<Item>, Failure> {
         let is_alone = found.len() == 1;
         let (excluded, found): (Vec<_>, Vec<_>) = found.into_iter().partition(|found| {
-            let is_file = matches!(found.kind, FoundSourceKind::File);
-            let is_dir = matches!(found.kind, FoundSourceKind::Directory { .. });
+            let is_file = matches!(found.kind, FoundKind::File);
+            let is_dir = matches!(found.kind, FoundKind::Directory(_));
             self.patterns.excludes_remote(
                 found.path.as_ref(),
                 PathKind { is_file, is_dir },
@@ -172,28 +126,34 @@ impl RemoteSources {
             )
         });
         let excluded: Vec<_> = excluded.into_iter().map(|found| found.path.into()).collect();
-        report_excluded(&excluded, found.len(), output)?;
+        report_excluded(&excluded, found.len(), self.output)?;
 
         let options = send_options(&self.args);
         let has_several = found.len() > 1;
         let mut items = Vec::new();
-        for FoundSource { path, kind } in found {
+        let mut listed = Vec::new();
+        for Found { path, kind, size, .. } in found {
             let path = PathBuf::from(path);
             let kind = match kind {
-                FoundSourceKind::File => SendItemKind::File,
-                FoundSourceKind::Directory { real } => {
+                FoundKind::File | FoundKind::Unknown => ItemKind::File,
+                FoundKind::Directory(real) => {
+                    let below = async |below: &Path| entries(&path.join(below)).await;
                     self.patterns.check_whole_path(real.as_ref(), &path, TransferEnd::Source)?;
-                    SendItemKind::Directory
+                    self.patterns.check_readings(&path, is_alone, &below).await?;
+                    if let Some(list) = self.list.as_ref().filter(|_| !has_several) {
+                        listed = list.select_remote(&path, real.as_ref(), &below).await;
+                    }
+                    ItemKind::Directory
                 }
-                FoundSourceKind::Refused(why) => {
+                FoundKind::Refused(why) => {
                     return Err(Failure::usage(format!("{}: {why}", self.host.login())));
                 }
-                FoundSourceKind::Unusable(why) if has_several => SendItemKind::Unusable(why),
-                FoundSourceKind::Unusable(why) | FoundSourceKind::Missing(why) => {
+                FoundKind::Unusable(why) if has_several => ItemKind::Unusable(Failure::failed(why)),
+                FoundKind::Unusable(why) | FoundKind::Missing(why) => {
                     return Err(self.explain_missing(&path, &why));
                 }
             };
-            let mut item = SendItem::new(path, kind, &options);
+            let mut item = Item::new(path, kind, size, &options);
             if item.is_directory() {
                 item.options.set_exclude(self.patterns.inside_at(&item.path, None, is_alone)?);
             }
@@ -201,13 +161,13 @@ impl RemoteSources {
         }
 
         check_names_differ(&items, &|path| Ok(path.to_owned()))?;
-        if let Some(listed) = &self.listed {
-            select_listed(&mut items, |_| Ok(listed.clone()))?;
+        if self.list.is_some() {
+            select_listed(&mut items, |_| Ok(listed))?;
         }
         Ok(items)
     }
 
-    fn explain_missing(&self, path: &Path, why: &str) -> Failure {
+    fn explain_missing(&self, path: &Path, why: &Failure) -> Failure {
         let is_in_own_home = std::env::home_dir()
             .is_some_and(|home| home.file_name().is_some() && path.starts_with(home));
         let is_in_other_home =
@@ -224,20 +184,20 @@ impl RemoteSources {
         Failure::failed(format!("{}: {why}, so nothing was sent{advice}", self.host.login()))
     }
 
-    fn permits(&self, items: &[SendItem]) -> Permits {
+    fn permits(&self, items: &[Item]) -> Permits {
         let flags = &self.args.transfer;
-        let permit = |item: &SendItem| match item.kind {
-            SendItemKind::File => Some(Permit::file(name_at_peer(item))),
-            SendItemKind::Directory => {
+        let permit = |item: &Item| match item.kind {
+            ItemKind::File => Some(Permit::file(name_at_peer(item))),
+            ItemKind::Directory => {
                 Some(Permit::directory(name_at_peer(item), item.options.exclude()))
             }
-            SendItemKind::Stream(_) | SendItemKind::Unusable(_) => None,
+            _ => None,
         };
         Permits {
             items: items.iter().filter_map(permit).collect(),
             links: !flags.no_links,
             explicit_links: flags.links,
-            source_modes: flags.perms,
+            source_modes: flags.perms || flags.exit_code,
             max_delete: flags.max_delete,
             is_watch: flags.watch,
             link_dest: flags.link_dest.iter().map(OsString::from).collect(),
@@ -245,66 +205,36 @@ impl RemoteSources {
     }
 }
 
-impl Plan<PushContent> {
-    /// Returns the plan on the source host. `args` has the [`carried_options`], and `sources` are
-    /// the items of the command's plan.
-    pub(crate) fn of_source_host(
-        args: &SendArgs,
-        sources: Vec<(PathBuf, SendItemKind, Exclude)>,
-        destinations: SessionPlan,
-    ) -> Result<Self, Failure> {
-        let mut options = send_options(args);
-        options.set_hash_cache(HashCache::for_readers(destinations.paths.len()));
-        let mut items = Vec::new();
-        for (typed, kind, exclude) in sources {
-            let mut item = SendItem::new(locate(&typed)?, kind, &options);
-            list::check_selected(&item.path, &exclude, options.copy_links())?;
-            item.options.set_exclude(exclude);
-            items.push(item);
-        }
-        forbid(items.is_empty(), "name the files to send, before the destination")?;
-        if items.len() > 1 {
-            tell_of_each_other(&mut items);
-        }
-
-        let plan = Self::of_items(args, items, destinations);
-        plan.warn_of_links();
-        Ok(plan)
-    }
-
-    fn of_items(args: &SendArgs, items: Vec<SendItem>, destinations: SessionPlan) -> Self {
-        let push = PushContent { items, is_to_all: false, release: None };
-        Self::new(push, Route::Hosts(destinations), send_options(args), &args.transfer)
+impl SourcePlanner for RemoteSources {
+    async fn plan(&self, host: &SourceHost<'_>) -> io::Result<Result<DelegatedPlan, Failure>> {
+        // A lost login fails again when the job is sent.
+        let entries = async |dir: &Path| host.entries(dir).await.unwrap_or_default();
+        Ok(match host.find(&self.paths).await? {
+            Ok(found) => self.plan_for(found, &entries).await,
+            Err(failure) => Err(failure),
+        })
     }
 }
 
-/// Returns the words of the command line that the source host needs. They never include `-e`, which
-/// can contain a password.
-pub(crate) fn carried_options() -> Vec<OsString> {
-    let mut words = Vec::new();
-    for (name, value) in TYPED.get().into_iter().flatten() {
-        if CARRIED.contains(&name.as_str()) {
-            let mut word = OsString::from(format!("--{name}"));
-            word.extend(value.iter().flat_map(|value| ["=".as_ref(), value.as_os_str()]));
-            words.push(word);
-        }
+/// Makes the checks that need the files of the source host.
+pub(crate) fn complete_on_source_host(plan: &mut CopyPlan) -> Result<(), Failure> {
+    for item in &plan.items {
+        list::check_selected(&item.path, item.options.exclude(), plan.options.copy_links())?;
     }
-    words
+    if plan.items.len() > 1 {
+        tell_of_each_other(&mut plan.items);
+    }
+    warn_of_links(plan);
+    Ok(())
 }
 
 fn refuse_other_options() -> Result<(), Failure> {
-    let is_known = |name: &str| CARRIED.contains(&name) || LOCAL.contains(&name);
-    let mut typed = TYPED.get().into_iter().flatten().map(|(name, _)| name.as_str());
-    let Some(name) = typed.find(|name| !is_known(name)) else { return Ok(()) };
-    let advice = match name {
-        "stdin" | "exec" => "write the data to a file on the source host, and send the file",
-        "release" | "exec-after" | "batch" | "undo-on-failure" | "hook-timeout" => {
-            "run `octopii send --release` on the source host, or fetch the directory with \
-             `octopii get`"
+    for (advice, names) in REFUSED {
+        if let Some(name) = names.iter().find(|name| was_typed(name)) {
+            return Err(Failure::usage(format!("--{name} does not work with --from: {advice}")));
         }
-        _ => "the destinations are ssh hosts, so leave out this option",
-    };
-    Err(Failure::usage(format!("--{name} does not work with --from: {advice}")))
+    }
+    Ok(())
 }
 
 /// Fails unless the command line itself says under which name a source arrives. The source host

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use octopii::transfer::{decode_name, display_path};
-use octopii_copy::internal::{SendItem, SendItemKind};
+use octopii_copy::internal::{Item, ItemKind};
 use octopii_ssh::internal::paths::SuspectPattern;
 use octopii_ssh::internal::{HostPath, LONGEST_OUTAGE, ReceivePermissions, SessionPlan, Task};
 
@@ -28,7 +28,7 @@ pub(super) fn release_to_hosts(
 pub(super) fn copy_to_hosts(
     args: &SendArgs,
     hosts: Vec<HostPath>,
-    items: &mut [SendItem],
+    items: &mut [Item],
     is_alone: bool,
 ) -> SessionPlan {
     let flags = &args.transfer;
@@ -42,7 +42,7 @@ pub(super) fn copy_to_hosts(
     };
 
     // A pipe can be read only once, so it cannot continue after a new login.
-    if let [SendItem { kind: SendItemKind::Stream(_), options, .. }] = items {
+    if let [Item { kind: ItemKind::Stream(_), options, .. }] = items {
         hosts.is_stream = true;
         hosts.silence = LONGEST_OUTAGE;
         options.set_idle_timeout(LONGEST_OUTAGE);
@@ -60,10 +60,10 @@ pub(super) fn suspect_patterns<'a>(
     patterns.suspects_of_copies(&Vec::from_iter(sources.map(|source| (source, name(source)))))
 }
 
-pub(super) fn warn_of_slashes(args: &SendArgs, hosts: &[HostPath], items: &[SendItem]) {
+pub(super) fn warn_of_slashes(args: &SendArgs, hosts: &[HostPath], items: &[Item]) {
     if args.transfer.delete
         && args.name.is_none()
-        && let Some(SendItem { path, .. }) = items.iter().find(|item| ends_with_slash(&item.path))
+        && let Some(Item { path, .. }) = items.iter().find(|item| ends_with_slash(&item.path))
     {
         let copy = HostPath { path: hosts[0].path.join(name_of(path)), ..hosts[0].clone() };
         warn_of_slash(&display_path(path), &copy);
@@ -76,7 +76,7 @@ pub(super) fn warn_of_slashes(args: &SendArgs, hosts: &[HostPath], items: &[Send
 pub(super) fn only_file(
     args: &SendArgs,
     hosts: &[HostPath],
-    items: &[SendItem],
+    items: &[Item],
     is_alone: bool,
 ) -> Option<OsString> {
     let name = name_at_peer(&items[0]);

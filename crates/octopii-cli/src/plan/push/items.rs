@@ -9,19 +9,19 @@ use std::sync::Arc;
 use octopii::transfer::{
     Depth, Exclude, TransferPlan, check_file_name, decode_name, display_path, encode_name,
 };
-use octopii_copy::internal::{SendItem, SendItemKind};
+use octopii_copy::internal::{Found, FoundKind, Item, ItemKind, inspect};
 use serde_json::json;
 
 use crate::args::SendArgs;
 use crate::delivery::StreamProducer;
 use crate::exit::Failure;
 use crate::output::{Output, WithFileName};
-use crate::plan::list;
+use crate::plan::list::PathList;
 use crate::plan::mistakes::looks_remote;
 use crate::plan::patterns::FilterPatterns;
 
 /// Returns the name under which an item arrives.
-pub(super) fn name_at_peer(item: &SendItem) -> OsString {
+pub(super) fn name_at_peer(item: &Item) -> OsString {
     item.options.name().as_deref().map_or_else(|| name_of(&item.path), decode_name)
 }
 
@@ -33,7 +33,7 @@ pub(super) fn local_items(
     options: &TransferPlan,
     receivers: usize,
     output: Output,
-) -> Result<Vec<SendItem>, Failure> {
+) -> Result<Vec<Item>, Failure> {
     if let Some(producer) = StreamProducer::of(args)? {
         return Ok(vec![stream_item(&paths, producer, options.clone(), receivers)?]);
     }
@@ -46,18 +46,23 @@ pub(super) fn local_items(
 
     let mut items = Vec::new();
     for path in &paths {
-        followed.check(path)?;
+        let Found { kind, size, .. } = inspect(path, followed);
+        if let FoundKind::Refused(error) = kind {
+            return Err(error);
+        }
         patterns.check_source_itself(path)?;
-        let kind = match kind_of(path, receivers) {
-            Err(why) if paths.len() > 1 && path.symlink_metadata().is_ok() => {
-                SendItemKind::Unusable(why.to_string())
+        let kind = match kind {
+            FoundKind::Missing(why) => {
+                let others = if paths.len() > 1 { ". Nothing was sent" } else { "" };
+                let advice = advice_for_missing(path, receivers);
+                return Err(Failure::failed(format_args!("{why}{advice}{others}")));
             }
-            Err(why) if paths.len() > 1 => {
-                return Err(Failure::new(why.kind(), format_args!("{why}. Nothing was sent")));
-            }
-            kind => kind?,
+            FoundKind::Unusable(why) if paths.len() == 1 => return Err(why),
+            FoundKind::Unusable(why) => ItemKind::Unusable(why),
+            FoundKind::Directory(_) => ItemKind::Directory,
+            _ => ItemKind::File,
         };
-        let mut item = SendItem::new(path.clone(), kind, options);
+        let mut item = Item::new(path.clone(), kind, size, options);
         if item.is_directory() {
             item.options.set_exclude(patterns.inside(path, is_alone)?);
         }
@@ -70,7 +75,8 @@ pub(super) fn local_items(
     }
     if let Some(list) = &args.transfer.files_from {
         let read = |dir: &Path| {
-            list::read(list, dir, args.transfer.recursive, options.copy_links(), followed)
+            PathList::read(list, args.transfer.recursive, followed)?
+                .select(dir, options.copy_links())
         };
         select_listed(&mut items, read)?;
     }
@@ -98,7 +104,7 @@ pub(super) fn report_excluded(
 }
 
 /// Gives each item the real paths of all sources, each with whether it is sent whole.
-pub(super) fn tell_of_each_other(items: &mut [SendItem]) {
+pub(super) fn tell_of_each_other(items: &mut [Item]) {
     // Only a directory needs them, and a wildcard can have many matches.
     if items.iter().all(|item| !item.is_directory()) {
         return;
@@ -120,10 +126,10 @@ pub(super) fn tell_of_each_other(items: &mut [SendItem]) {
 
 /// Restricts the only item to the paths of `--files-from`, which `read` returns for its directory.
 pub(super) fn select_listed(
-    items: &mut [SendItem],
+    items: &mut [Item],
     read: impl FnOnce(&Path) -> Result<Vec<(PathBuf, Depth)>, Failure>,
 ) -> Result<(), Failure> {
-    let [SendItem { path, kind: SendItemKind::Directory, options }] = items else {
+    let [Item { path, kind: ItemKind::Directory, options, .. }] = items else {
         let message = "with --files-from, name one source: the directory that the listed paths are \
                        relative to, such as `.`";
         return Err(Failure::usage(message));
@@ -143,7 +149,7 @@ fn stream_item(
     producer: StreamProducer,
     mut options: TransferPlan,
     receivers: usize,
-) -> Result<SendItem, Failure> {
+) -> Result<Item, Failure> {
     let (option, what) = match producer {
         StreamProducer::Stdin { .. } => ("--stdin", "standard input"),
         StreamProducer::Command { .. } => ("--exec", "the output of a command"),
@@ -161,40 +167,20 @@ fn stream_item(
     check_file_name(&encode_name(name))
         .map_err(|why| Failure::at(name, format!("{why}; choose another name")))?;
     options.set_name(Some(encode_name(name)));
-    Ok(SendItem { path: name.clone(), kind: SendItemKind::Stream(Box::new(producer)), options })
+    Ok(Item::new(name.clone(), ItemKind::Stream(Box::new(producer)), None, &options))
 }
 
-/// Fails unless `path` is a readable file or directory.
-pub(super) fn kind_of(path: &Path, receivers: usize) -> Result<SendItemKind, Failure> {
-    let metadata = path.metadata().map_err(|e| explain_missing(path, &e, receivers))?;
-    let shown = display_path(path);
-    if !metadata.is_dir() && !metadata.is_file() {
-        return Err(Failure::failed(format!("{shown} is neither a file nor a directory")));
-    }
-    std::fs::File::open(path).map_err(|e| Failure::failed(format!("cannot read {shown}: {e}")))?;
-    Ok(if metadata.is_dir() { SendItemKind::Directory } else { SendItemKind::File })
-}
-
-/// Returns the failure for a source that cannot be found, with advice on its likely cause.
-fn explain_missing(path: &Path, error: &io::Error, receivers: usize) -> Failure {
-    let why = if path.is_symlink() {
-        format!(
-            "cannot follow this symlink: {error}; to keep it as a symlink, send its directory with -a"
-        )
-    } else if receivers == 0 {
-        format!(
-            "{error}; if you meant an ssh host, add a colon, as in `web1:`. If you meant a peer, \
-             add its port, as in `web1:4700`"
-        )
+/// Returns the likely cause if a source cannot be found.
+fn advice_for_missing(path: &Path, receivers: usize) -> &'static str {
+    if receivers == 0 {
+        "; if you meant an ssh host, add a colon, as in `web1:`. If you meant a peer, add its port, \
+         as in `web1:4700`"
     } else if looks_remote(path) {
-        format!(
-            "{error}; the sources of `send` are local paths. To fetch from a host, use `octopii \
-             get`; to copy between hosts, use --from"
-        )
+        "; the sources of `send` are local paths. To fetch from a host, use `octopii get`; to copy \
+         between hosts, use --from"
     } else {
-        error.to_string()
-    };
-    Failure::at(path, why)
+        ""
+    }
 }
 
 /// Returns the name under which a source arrives.
@@ -208,12 +194,11 @@ pub(super) fn name_of(path: &Path) -> OsString {
 /// Fails if two sources have one name. At a peer that replaces, the second would destroy the first.
 /// `identify` returns the same for two paths of one file.
 pub(super) fn check_names_differ(
-    items: &[SendItem],
+    items: &[Item],
     identify: &dyn Fn(&Path) -> io::Result<PathBuf>,
 ) -> Result<(), Failure> {
     let mut known = BTreeMap::new();
-    for SendItem { path, .. } in
-        items.iter().filter(|item| !matches!(item.kind, SendItemKind::Unusable(_)))
+    for Item { path, .. } in items.iter().filter(|item| !matches!(item.kind, ItemKind::Unusable(_)))
     {
         let name = name_of(path);
         let real = |path| identify(path).map_err(|e| Failure::at(path, e));

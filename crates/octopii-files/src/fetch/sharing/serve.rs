@@ -11,9 +11,7 @@ use futures_util::stream::{iter, unfold};
 use futures_util::{Stream, StreamExt};
 use octopii_rpc::{Code, Context, Router, Status};
 use octopii_transfer::internal::{CopyLinks, MissingDisks, SharedDir};
-use octopii_transfer::{
-    ChunkSource, Digest, Source, Transfer, TransferError, TransferPlan, encode_name,
-};
+use octopii_transfer::{Digest, Source, Transfer, TransferError, TransferPlan, encode_name};
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{Endpoint, Executor, PeerIdentity, Right};
 use octopii_vfs::internal::MountHistory;
@@ -24,20 +22,18 @@ use tokio::time::sleep;
 use super::changes;
 use super::digests::{FoundFile, SearchEffort, ShareDigestCache};
 use super::download::Download;
-use super::shares::{OpenedShare, Share, Shares, io_status, nothing_shared, source_status};
+use super::shares::{
+    MAX_LEVEL, OpenedShare, Share, Shares, io_status, nothing_shared, source_status,
+};
+use crate::fetch::bundle::PULL_BUNDLE;
 use crate::fetch::message::{
-    FetchProgress, LIST, Requested, SharedFile, SharedKind, refusal_status,
+    FetchProgress, LIST, PURPOSE, Requested, SharedFile, SharedKind, refusal_status,
 };
 use crate::fetch::pull::{
     Changes, PULL, PULL_CHANGING, PullEvent, PullRequest, WATCH, WatchRequest,
 };
 use crate::fetch::summary::Summary;
 use crate::slots::{RequestSlot, RequestSlots};
-
-/// Maximum level of compression. The caller requests a level, but this node needs its processor for
-/// others too. An automatic level is exempt: it rises only while the compression is idle for half
-/// of the time.
-const MAX_LEVEL: i32 = 3;
 
 /// Interval between two reports of the progress. They also show that this node is alive.
 const REPORT_PERIOD: Duration = Duration::from_millis(200);
@@ -82,6 +78,7 @@ pub(crate) fn register(
     transfer: &Transfer,
     vfs: &Arc<dyn Vfs>,
     shares: Shares,
+    fetches_per_peer: usize,
 ) -> Arc<ShareServer> {
     let server = Arc::new(ShareServer {
         endpoint: endpoint.clone(),
@@ -90,7 +87,7 @@ pub(crate) fn register(
         shares,
         digests: ShareDigestCache::default(),
         mounts: Arc::default(),
-        fetches: RequestSlots::new(endpoint.monitor()),
+        fetches: RequestSlots::with_share(fetches_per_peer, endpoint.monitor()),
         searches: RequestSlots::new(endpoint.monitor()),
         glances: RequestSlots::new(endpoint.monitor()),
         lists: RequestSlots::new(endpoint.monitor()),
@@ -111,6 +108,22 @@ pub(crate) fn register(
             .describe_response::<PullEvent>(method)
             .allow_any_deadline(method);
     }
+    let bundling = Arc::clone(&server);
+    router
+        .require(PULL_BUNDLE, Right::FetchFiles)
+        .register_server_stream(PULL_BUNDLE, move |context: Context, (pull, paths)| {
+            let (progress, reports) = watch::channel(FetchProgress::default());
+            let sending = Arc::clone(&bundling).send_bundle(context, pull, paths, progress);
+            ready(Ok(reports_until(Box::pin(sending), reports)))
+        })
+        .describe(
+            PULL_BUNDLE,
+            "(PullRequest, paths: Vec<String>) -> stream PullEvent",
+            "Sends many small shared files in one transfer.",
+            false,
+        )
+        .describe_response::<PullEvent>(PULL_BUNDLE)
+        .allow_any_deadline(PULL_BUNDLE);
     router.require(WATCH, Right::FetchFiles).register_server_stream(
         WATCH,
         move |context: Context, request: WatchRequest| {
@@ -199,6 +212,7 @@ impl ShareServer {
         let options = &pull.options;
         let mut all_sources = Arc::default();
         let mut copy_links = CopyLinks::Forbidden;
+        let mut max_level = MAX_LEVEL;
         let mut by_digest = None;
         let (opened, slot) = match &request.content {
             Requested::Path(path) => {
@@ -214,6 +228,7 @@ impl ShareServer {
                 let vfs = Arc::clone(&self.vfs);
                 all_sources = Arc::clone(&share.all_sources);
                 copy_links = share.copy_links;
+                max_level = share.max_level;
                 let slot = self.fetches.acquire(context.peer.node_id).await?;
                 let opened =
                     self.executor_for(&slot).blocking(move || share.open(&vfs, below)).await;
@@ -262,7 +277,7 @@ impl ShareServer {
         if is_for_watch {
             plan.set_missing_disks(MissingDisks::Seen(Arc::clone(&self.mounts)));
         }
-        plan.set_compress(request.compress.map(|level| level.min(MAX_LEVEL)));
+        plan.set_compress(request.compress.map(|level| level.min(max_level)));
         // The caller chooses the name. This one also stands for `/`, and hides the target of a
         // link.
         plan.set_name(is_whole_share.then(|| NAME.to_owned()));
@@ -272,9 +287,40 @@ impl ShareServer {
             Some((digest, path)) => {
                 self.execute_by_digest(opened, caller, plan, digest, path).await
             }
-            None => self.execute(opened, caller, plan).await,
+            None => self.execute(opened.into(), caller, plan).await,
         };
         sent.map(PullEvent::Sent).map_err(|error| transfer_status(error, &request.content))
+    }
+
+    /// Sends those of the files at `paths` that the caller can fetch.
+    async fn send_bundle(
+        self: Arc<Self>,
+        context: Context,
+        pull: PullRequest,
+        paths: Vec<String>,
+        progress: watch::Sender<FetchProgress>,
+    ) -> Result<PullEvent, Status> {
+        let slot = self.fetches.acquire(context.peer.node_id).await?;
+        let server = Arc::clone(&self);
+        let peer = context.peer;
+        let opening = move || {
+            let mut requested = pull.to_plan()?;
+            let (bundle, max_level) =
+                server.shares.bundle(&server.vfs, &peer, &paths, requested.archive())?;
+            requested.set_compress(requested.compress().map(|level| level.min(max_level)));
+            let id = requested.id();
+            let mut plan = bundle.plan(requested);
+            plan.set_purpose(PURPOSE.to_owned()).set_id(id);
+            Ok::<_, Status>((bundle, plan))
+        };
+        let (bundle, mut plan) = self.executor_for(&slot).blocking(opening).await?;
+        plan.set_node_id(Some(peer.node_id)).set_retries(RETRIES);
+        plan.on_progress(Arc::new(move |now| progress.send_modify(|latest| *latest = now.into())));
+
+        let source = Source::view(bundle.view(), PathBuf::new());
+        let sent = self.execute(source, context.remote_addr, plan).await;
+        sent.map(PullEvent::Sent)
+            .map_err(|error| transfer_status(error, &Requested::Path(NAME.into())))
     }
 
     /// Sends the file at `full_path`, and stops offering it for `digest` if it is damaged.
@@ -299,7 +345,7 @@ impl ShareServer {
             }
         }));
 
-        let sent = self.execute(opened, caller, plan).await;
+        let sent = self.execute(opened.into(), caller, plan).await;
         if matches!(sent, Err(TransferError::Source(_))) {
             self.digests.doubt(&full_path);
         }
@@ -308,15 +354,11 @@ impl ShareServer {
 
     async fn execute(
         &self,
-        opened: OpenedShare,
+        source: Source,
         caller: SocketAddr,
         mut plan: TransferPlan,
     ) -> Result<Summary, TransferError> {
         self.await_connection(caller).await;
-        let source = match opened {
-            OpenedShare::Directory(dir, path) => Source::shared(dir, path),
-            OpenedShare::File(path) => ChunkSource::File(path).into(),
-        };
         let is_mixed = Arc::new(AtomicBool::new(false));
         let noted = Arc::clone(&is_mixed);
         plan.on_mixed(Arc::new(move || noted.store(true, Ordering::Relaxed)));
@@ -437,7 +479,7 @@ impl ShareServer {
         let slot = self.lists.acquire(peer.node_id).await?;
         let server = Arc::clone(&self);
         let listing = move || {
-            if path.trim_matches('/').is_empty() {
+            if path.trim_matches('/').is_empty() && !server.shares.is_login() {
                 let shares = server.shares.permitted(&peer);
                 if shares.is_empty() {
                     return Err(nothing_shared(&peer));

@@ -1,14 +1,24 @@
 //! Files and directories that a node shares.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_rpc::{Code, Status};
-use octopii_transfer::internal::{BrokenLink, CopyLinks, SharedDir};
-use octopii_transfer::{Digest, SourceError, TransferPlan, decode_name, encode_name};
+use octopii_transfer::internal::{BrokenLink, Bundle, CopyLinks, SharedDir};
+use octopii_transfer::{
+    ChunkSource, Digest, Source, SourceError, TransferPlan, decode_name, encode_name,
+};
 use octopii_transport::PeerIdentity;
 use octopii_vfs::{EntryKind, FileKind, Vfs};
+
+use crate::user_dirs::replace_tilde;
+
+/// Maximum level of compression. The caller requests a level, but this node needs its processor for
+/// others too. An automatic level is exempt: it rises only while the compression is idle for half
+/// of the time.
+pub(super) const MAX_LEVEL: i32 = 3;
 
 /// A file or directory for `NodeBuilder::share_path`, with its
 /// options.
@@ -30,7 +40,7 @@ pub struct SharedPath {
     permits: Arc<dyn Fn(&PeerIdentity) -> bool + Send + Sync>,
     allows_archive: bool,
     copy_links: CopyLinks,
-    follows_requested_links: bool,
+    is_login: bool,
     all_sources: Arc<[(PathBuf, bool)]>,
 }
 
@@ -43,7 +53,7 @@ impl SharedPath {
             permits: Arc::new(|_| true),
             allows_archive: false,
             copy_links: CopyLinks::Forbidden,
-            follows_requested_links: false,
+            is_login: false,
             all_sources: Arc::default(),
         }
     }
@@ -72,25 +82,14 @@ impl SharedPath {
         self
     }
 
-    /// Sets [`all_sources`](octopii_transfer::TransferPlan::all_sources) for each fetch of this
-    /// path.
+    /// Shares everything that this process can read, with a peer that has logged in as its user.
+    /// The peer requests paths as it would type them, and each one acts as a share of its own.
+    ///
+    /// Each fetch of a directory follows the `copy_links`, and has these
+    /// [`all_sources`](octopii_transfer::TransferPlan::all_sources).
     #[doc(hidden)]
-    pub fn among(self, all_sources: Arc<[(PathBuf, bool)]>) -> Self {
-        Self { all_sources, ..self }
-    }
-
-    /// Lets each fetch of a directory follow these links, wherever they lead. Only for a caller
-    /// that may read everything that this process can, as after a login.
-    #[doc(hidden)]
-    pub fn copy_links(self, copy_links: CopyLinks) -> Self {
-        Self { copy_links, ..self }
-    }
-
-    /// Follows the links to directories in a requested path, as a shell does for a wildcard. Only
-    /// for a caller like that of [`copy_links`](Self::copy_links).
-    #[doc(hidden)]
-    pub fn follow_requested_links(self) -> Self {
-        Self { follows_requested_links: true, ..self }
+    pub fn for_login(copy_links: CopyLinks, all_sources: Arc<[(PathBuf, bool)]>) -> Self {
+        Self { copy_links, all_sources, is_login: true, ..Self::new("/").name("login") }
     }
 }
 
@@ -107,7 +106,7 @@ pub(super) struct Share {
     pub(super) path: PathBuf,
     pub(super) allows_archive: bool,
     pub(super) copy_links: CopyLinks,
-    follows_requested_links: bool,
+    pub(super) max_level: i32,
     pub(super) all_sources: Arc<[(PathBuf, bool)]>,
 }
 
@@ -191,32 +190,16 @@ impl Share {
         {
             return Ok(OpenedShare::File(real));
         }
-        let dir = SharedDir::open(vfs, &self.path)?;
-        if self.follows_requested_links {
-            return self.follow_links(vfs, dir, &below);
-        }
-        Ok(OpenedShare::Directory(dir, below))
+        Ok(OpenedShare::Directory(SharedDir::open(vfs, &self.path)?, below))
     }
+}
 
-    /// Opens the target of each link in `below`. Fails unless these are directories. Blocks.
-    fn follow_links(
-        &self,
-        vfs: &Arc<dyn Vfs>,
-        mut dir: SharedDir,
-        below: &Path,
-    ) -> Result<OpenedShare, SourceError> {
-        let mut whole = self.path.clone();
-        let mut rest = PathBuf::new();
-        for name in below {
-            whole.push(name);
-            rest.push(name);
-            // The request meets any error again, such as that of `..`.
-            if dir.attributes(&rest).is_ok_and(|found| found.kind == EntryKind::Link) {
-                dir = SharedDir::open(vfs, &whole)?;
-                rest.clear();
-            }
+impl From<OpenedShare> for Source {
+    fn from(opened: OpenedShare) -> Self {
+        match opened {
+            OpenedShare::Directory(dir, path) => Self::shared(dir, path),
+            OpenedShare::File(path) => ChunkSource::File(path).into(),
         }
-        Ok(OpenedShare::Directory(dir, rest))
     }
 }
 
@@ -243,9 +226,12 @@ impl Shares {
             path: shared.path.clone(),
             allows_archive: shared.allows_archive,
             copy_links: shared.copy_links,
-            follows_requested_links: shared.follows_requested_links,
+            max_level: if shared.is_login { i32::MAX } else { MAX_LEVEL },
             all_sources: Arc::clone(&shared.all_sources),
         };
+        if shared.is_login {
+            return Ok(share);
+        }
         share.open(vfs, PathBuf::new()).map_err(|e| match e {
             SourceError::NotADirectory(_) => {
                 "it is neither a regular file nor a directory".to_owned()
@@ -287,13 +273,61 @@ impl Shares {
     pub(super) fn permitted(&self, peer: &PeerIdentity) -> Vec<Share> {
         self.0
             .iter()
-            .filter(|(_, shared)| (shared.permits)(peer))
+            // A search by digest must not read a whole machine.
+            .filter(|(_, shared)| (shared.permits)(peer) && !shared.is_login)
             .map(|(share, _)| share.clone())
             .collect()
     }
 
+    /// Returns whether the node shares everything with the user of a login.
+    pub(super) fn is_login(&self) -> bool {
+        self.0.iter().any(|(_, shared)| shared.is_login)
+    }
+
+    /// Returns the files at `paths` that the peer can read, and their maximum level of compression.
+    /// The fetch of any other path reports its error. Blocks.
+    pub(super) fn bundle(
+        &self,
+        vfs: &Arc<dyn Vfs>,
+        peer: &PeerIdentity,
+        paths: &[String],
+        is_archive: bool,
+    ) -> Result<(Bundle, i32), Status> {
+        let mut opened = BTreeMap::new();
+        let mut files = Vec::new();
+        let mut max_level = i32::MAX;
+        for path in paths.iter().take(Bundle::MAX_FILES) {
+            let (parent, name) = path.split_at(path.rfind('/').map_or(0, |slash| slash + 1));
+            let Ok((share, below)) = self.find(peer, parent) else { continue };
+            let has_room =
+                opened.len() < Bundle::MAX_DIRECTORIES || opened.contains_key(&share.path);
+            if !has_room || (is_archive && !share.allows_archive) {
+                continue;
+            }
+
+            max_level = max_level.min(share.max_level);
+            let dir = opened.entry(share.path).or_insert_with_key(|dir| SharedDir::open(vfs, dir));
+            if let Ok(dir) = dir {
+                files.push((dir.clone(), below.join(decode_name(name))));
+            }
+        }
+        let bundle =
+            Bundle::of_shared(files).ok_or_else(|| missing(paths.first().map_or("", |it| it)))?;
+        Ok((bundle, max_level))
+    }
+
     /// Returns the share that `path` begins with, and the rest of the path.
     pub(super) fn find(&self, peer: &PeerIdentity, path: &str) -> Result<(Share, PathBuf), Status> {
+        if let Some((share, shared)) = self.0.iter().find(|(_, shared)| shared.is_login) {
+            if !(shared.permits)(peer) {
+                return Err(nothing_shared(peer));
+            }
+            let typed = PathBuf::from(decode_name(if path.is_empty() { "." } else { path }));
+            let name = typed.file_name().map(encode_name).unwrap_or_default();
+            let path = replace_tilde(&typed).ok_or_else(|| missing(path))?;
+            return Ok((Share { name, path, ..share.clone() }, PathBuf::new()));
+        }
+
         let path = path.trim_matches('/');
         let (name, rest) = path.split_once('/').unwrap_or((path, ""));
         let Some((share, shared)) = self.0.iter().find(|(share, _)| share.name == name) else {

@@ -124,6 +124,7 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
         ("octopii.member", Json(json!({ "Remove": { "id": 99 } })), ADMINISTRATORS),
         ("octopii.methods", none(), ALL),
         ("octopii.position", Json(json!(true)), ALL),
+        ("octopii.pull_bundle", Failing(json!([{ "fetch": fetch }, []]), "options"), FETCHERS),
         ("octopii.pull_changing", Failing(json!({ "fetch": fetch }), "options"), FETCHERS),
         ("octopii.pull", Failing(json!({ "fetch": fetch }), "options"), FETCHERS),
         ("octopii.quorum", empty(), ALL),

@@ -1,6 +1,6 @@
 //! Random jobs over ssh, with the real engine and the real remote side on each host.
 //!
-//! A seed draws the job, its sources, the hosts, their links and their faults. Only the login and
+//! A seed draws the job, its direction, its sources, the hosts, their links and their faults. Only the login and
 //! the machine are simulated. The files are real, and lie in a temporary directory.
 //!
 //! The rules:
@@ -11,10 +11,11 @@
 //! 3. What an earlier attempt has left makes no job fail.
 //! 4. The timeout limits the silence of a host, but no question. A silent host is named.
 //! 5. A slow host delays no fast one. A release switches only when every host has it.
-//! 6. The summary agrees with what the hosts have.
+//! 6. The summary counts every host, and agrees with what the receivers have.
 //! 7. Success means that everything has arrived. After a failed entry, all others have.
 //! 8. An existing entry keeps its type, its owner and its protection.
 //! 9. A copy grants nobody more than its source, at any moment.
+//! 10. `send`, `get` and `send --from` give the same trees and outcomes.
 
 mod case;
 mod disk;
@@ -24,7 +25,9 @@ mod fleet;
 mod jobs;
 mod login;
 mod machine;
+mod plans;
 mod record;
+mod routes;
 mod rules;
 mod source_host;
 

@@ -250,15 +250,12 @@ impl PathSelector<'_> {
             self.host.emit(Event::Ready { host: &self.host.target, addr });
         }
 
-        // A host must not answer for the sources of another one.
-        let more = self.started.more.iter().take(self.request.more.len());
-        let shared = [&self.started.shared].into_iter().chain(more).cloned().collect();
         self.host.state.send_modify(|state| {
             // A job that has begun before the choice of its path gets here twice.
             if state.reached.is_none() || state.loss.is_some() {
                 state.logins += 1;
             }
-            state.reached = Some(ReachedHost { addr, shared, answer: self.started.answer.clone() });
+            state.reached = Some(ReachedHost { addr, answer: self.started.answer.clone() });
             state.loss = None;
             state.is_silent = false;
             state.failed_logins_in_a_row = 0;

@@ -21,6 +21,7 @@ use super::hidden_files::kind::RootKind;
 use super::hidden_files::owner::WriteRequest;
 use super::incoming_files::{ProgressObserver, TreeSession, TreeSessionGuard, VerifiedLargeFile};
 use super::policy::{TreeOffer, TreePolicy};
+use super::rules::RuleSet;
 use super::session::{AcceptedTree, receive};
 use super::target_dir::{TargetDir, confirm_earlier_copy};
 use crate::directory::IncomingTrees;
@@ -162,8 +163,8 @@ async fn admit(
     let is_restarted = !dry_run && trees.sessions.supersede(peer.node_id, id);
     let patience = if is_restarted { ENDING } else { LOCKED };
     let mut turn = None;
-    if grant.terms.root.is_shared() {
-        // Only one such transfer runs at a time.
+    // Custom rules serve one transfer at a time.
+    if matches!(grant.terms.rules, RuleSet::Custom(_)) && grant.terms.root.is_shared() {
         sync_member = None;
         let busy = |_| {
             Refusal::new(FailureCode::Busy, "an earlier attempt is still running; try again later")

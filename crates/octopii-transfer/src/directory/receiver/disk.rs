@@ -25,7 +25,7 @@ use crate::directory::receiver::metadata::ListedMetadata;
 use crate::directory::receiver::moved::{self, MovedFileSearch};
 use crate::directory::receiver::policy::{TreeOffer, TreePolicy, TreeTerms};
 use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
-use crate::directory::receiver::rules::ReceiveRules;
+use crate::directory::receiver::rules::{ReceiveRules, RuleSet};
 use crate::directory::receiver::target_dir::TargetDir;
 use crate::directory::receiver::unlisted::UnlistedPaths;
 use crate::directory::report::OutcomeLog;
@@ -209,6 +209,11 @@ impl ReceiverDisk {
             return Err(Malformed("the sender has reported a changed file twice"));
         }
         let path = listed.path.clone();
+        if matches!(self.terms().rules, RuleSet::Bundle(_)) {
+            // Its receipt would have the digest of the listed version.
+            let why = EntryFailure::new(FailureReason::Changed, "changed during the transfer");
+            return Ok(Some(Err(SettledEntry::failed(entry, path, why))));
+        }
         let SavedVersion { mode, modified, inode, is_only_name, content } = saved;
         if inode.is_some() != listed.metadata.archived.is_some() {
             return Err(Malformed(

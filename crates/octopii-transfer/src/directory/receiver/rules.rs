@@ -49,8 +49,9 @@ pub enum RuleSet {
 
 /// Decides which files a bundle can contain.
 pub trait AcceptedNames: Send + Sync + fmt::Debug {
-    /// Returns whether the sender may store a file with this name.
-    fn accepts(&self, name: &OsStr) -> bool;
+    /// Returns whether the sender may store a file with this name. If it arrives, it has this
+    /// `size` and `digest`.
+    fn accepts(&self, name: &OsStr, size: u64, digest: crate::Digest) -> bool;
 }
 
 /// Decides about the entries of a transfer. Paths are below the base. All methods can block.

@@ -1,9 +1,11 @@
-//! Sends many small files of one directory in a single transfer, and gives each its own receipt.
+//! Sends many small files in a single transfer, and gives each its own receipt.
 //!
 //! A bundle is only a shortcut. The caller sends a file without a receipt by itself, and so learns
 //! what is wrong with it.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,37 +14,62 @@ use std::sync::Arc;
 use octopii_vfs::{DirHandle, DirLayer, Names, Vfs, VfsDir};
 use parking_lot::Mutex;
 
+use crate::directory::SharedDir;
 use crate::plan::{ArrivedFile, BUNDLE};
 use crate::{AckLevel, Receipt, SourceError, TransferPlan};
 
-/// Some regular files of one directory.
+/// Some regular files with different names.
 #[derive(Debug)]
 pub struct Bundle {
     view: Arc<BundleView>,
     arrived: Arc<Mutex<BTreeMap<PathBuf, ArrivedFile>>>,
 }
 
-/// A directory that lists only the files of the bundle.
+/// A directory that has only the files of the bundle.
 #[derive(Debug)]
 struct BundleView {
-    dir: DirHandle,
-    names: Names,
+    /// Stands for the directory itself.
+    first: DirHandle,
+    /// The place of each file, by its name.
+    files: BTreeMap<OsString, (DirHandle, PathBuf)>,
 }
 
 impl Bundle {
-    /// Opens the directory that has these names. Blocks.
-    pub fn open(
+    /// Maximum number of files.
+    pub const MAX_FILES: usize = 4096;
+    /// Maximum number of directories that they come from. Each stays open.
+    pub const MAX_DIRECTORIES: usize = 256;
+
+    /// Opens the directories of these files. Blocks.
+    pub fn of_files<'a>(
         vfs: &Arc<dyn Vfs>,
-        dir: &Path,
-        names: impl Iterator<Item = OsString>,
+        paths: impl Iterator<Item = &'a Path>,
     ) -> Result<Self, SourceError> {
-        let opened = vfs.canonicalize(dir).and_then(|real| vfs.open_dir(&real));
-        let dir =
-            opened.map_err(|e| SourceError::Unreadable { path: dir.into(), error: e.into() })?;
-        Ok(Self {
-            view: Arc::new(BundleView { dir, names: names.collect() }),
-            arrived: Arc::default(),
-        })
+        let mut dirs = BTreeMap::new();
+        let mut files = Vec::new();
+        for path in paths {
+            let dir = match dirs.entry(path.parent().unwrap_or(path)) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => {
+                    let opened = SharedDir::open(vfs, Path::new(".").join(new.key()))?;
+                    new.insert(opened)
+                }
+            };
+            files.extend(path.file_name().map(|name| (dir.clone(), name.into())));
+        }
+        Self::of_shared(files).ok_or_else(|| SourceError::NotFound(BUNDLE.into()))
+    }
+
+    /// Takes each file below its directory, and leaves out the paths that cannot be sent. Returns
+    /// `None` if none is left.
+    pub fn of_shared(files: Vec<(SharedDir, PathBuf)>) -> Option<Self> {
+        let locate = |(dir, path): (SharedDir, PathBuf)| {
+            let name = path.file_name().filter(|_| SharedDir::can_send(&path))?.to_owned();
+            Some((name, (dir.0.root, path)))
+        };
+        let files: BTreeMap<_, _> = files.into_iter().filter_map(locate).collect();
+        let first = Arc::clone(&files.values().next()?.0);
+        Some(Self { view: Arc::new(BundleView { first, files }), arrived: Arc::default() })
     }
 
     /// Returns the directory to send.
@@ -64,12 +91,16 @@ impl Bundle {
             source_id: Some(BUNDLE.to_owned()),
             // A single file is compared by its content too, and its receipt needs the digest.
             checksum: true,
+            links: false,
+            timeout: plan.timeout,
+            rate_limit: plan.rate_limit,
             compress: plan.compress,
             archive: plan.archive,
             source_modes: plan.source_modes,
             retries: plan.retries,
             idle_timeout: plan.idle_timeout,
             hash_cache: plan.hash_cache,
+            on_progress: plan.on_progress,
             on_corrected: plan.on_corrected,
             on_arrived: Some(Arc::new(note)),
             ..TransferPlan::push()
@@ -101,12 +132,23 @@ impl Bundle {
 
 impl DirLayer for BundleView {
     fn inner(&self) -> &dyn VfsDir {
-        &*self.dir
+        &*self.first
+    }
+
+    fn locate<'a>(&'a self, path: &'a Path) -> (&'a dyn VfsDir, Cow<'a, Path>) {
+        match self.files.get(path.as_os_str()) {
+            Some((dir, path)) => (&**dir, path.into()),
+            None => (self.inner(), path.into()),
+        }
     }
 
     fn list(&self, dir: &Path) -> io::Result<Names> {
         // A file can have become a directory.
-        Ok(if dir == Path::new("") { self.names.clone() } else { Names::default() })
+        Ok(if dir == Path::new("") {
+            self.files.keys().cloned().collect()
+        } else {
+            Names::default()
+        })
     }
 
     fn names(&self, dir: &Path) -> io::Result<Vec<OsString>> {

@@ -4,16 +4,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use octopii_files::internal::FILES_AT_ONCE;
 use octopii_transfer::{
     Destination, FailureCode, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
     TransferOptions, TreeDestination, TreeOffer, TreePolicy,
 };
 use octopii_transport::{Identity, Limits, NodeKey};
-use octopii_vfs::{RealVfs, Vfs};
+use octopii_vfs::RealVfs;
 use tempfile::TempDir;
 
 use super::admission::TicketAuthority;
-use super::{PairingError, PairingOptions};
+use super::{PairingError, PairingOptions, PairingSetup};
 use crate::data_dir::local_authority::user_key;
 use crate::node::inbox::INBOX;
 use crate::{Config, IdentitySource, OctopiiNode, OctopiiRuntime};
@@ -36,11 +37,14 @@ pub(super) fn start<'a>(
     identity: &Identity,
     bind: SocketAddr,
     options: &PairingOptions,
-    vfs: Arc<dyn Vfs>,
+    setup: PairingSetup,
     authority: Option<Arc<TicketAuthority>>,
 ) -> BoxFuture<'a, Result<(OctopiiNode, TempDir), PairingError>> {
     let state_dir = options.state_dir.as_ref().map(|dir| dir.join("transfers"));
-    let transfer = TransferOptions { state_dir, ..TransferOptions::default() };
+    let mut transfer = TransferOptions { state_dir, ..TransferOptions::default() };
+    if setup.takes_any_order {
+        transfer.max_incoming = FILES_AT_ONCE;
+    }
     let identity = IdentitySource::Identity(identity.clone());
     let mut limits = Limits::default();
     if authority.is_none() {
@@ -61,7 +65,8 @@ pub(super) fn start<'a>(
             endpoint,
             ..Config::new(dir.path())
         };
-        let mut builder = OctopiiNode::builder(config).vfs(vfs).temporary_data_dir();
+        let mut builder = OctopiiNode::builder(config).temporary_data_dir();
+        builder = builder.vfs(setup.vfs).any_order(setup.takes_any_order);
         if let Some(authority) = authority {
             builder = builder.admission(authority);
         }

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{AbortHandle, abortable};
@@ -59,7 +60,22 @@ impl Pairing {
         items: &[I],
         mut send: impl AsyncFnMut(Peer, &I) -> Result<T, E>,
     ) -> Result<Vec<Result<T, E>>, PairingError> {
-        let results = Mutex::new(Vec::with_capacity(items.len()));
+        let one_by_one = async |addr, next: usize, record: &dyn Fn(_)| {
+            record(send(self.node.peer(addr), &items[next]).await);
+        };
+        self.send_many(items.len(), one_by_one).await
+    }
+
+    /// Like [`send`](Self::send) for this number of `items`, of which `send` can take several at a
+    /// time. It gets the position of the next one, and records the results in order. For the
+    /// command; no part of the API.
+    #[doc(hidden)]
+    pub async fn send_many<T, E>(
+        &self,
+        items: usize,
+        mut send: impl AsyncFnMut(SocketAddr, usize, &dyn Fn(Result<T, E>)),
+    ) -> Result<Vec<Result<T, E>>, PairingError> {
+        let results = Mutex::new(Vec::with_capacity(items));
         let mut connected = self.connect().await?;
         loop {
             let next = tokio::select! {
@@ -73,7 +89,7 @@ impl Pairing {
             };
             let next = match next {
                 Some(next) => next,
-                None if results.lock().len() < items.len() => self.reconnect(&connected).await?,
+                None if results.lock().len() < items => self.reconnect(&connected).await?,
                 // The other side has everything. It may also have received the end, and stopped.
                 None => match self.node.executor().timeout(LAST_RETURN, self.connect()).await {
                     Some(Ok(next)) => next,
@@ -95,14 +111,14 @@ impl Pairing {
         }
     }
 
-    /// Like [`send`](Self::send), for all holders of a reusable ticket at the same time. Passes the
+    /// Like [`send_many`](Self::send_many), for all holders of a reusable ticket at the same time. Passes the
     /// results of each to `on_served`, until the ticket expires. For the command; no part of the
     /// API.
     #[doc(hidden)]
-    pub async fn serve<I, T, E>(
+    pub async fn serve<T, E>(
         &self,
-        items: &[I],
-        send: impl AsyncFn(Peer, &I) -> Result<T, E>,
+        items: usize,
+        send: impl AsyncFn(SocketAddr, usize, &dyn Fn(Result<T, E>)),
         mut on_served: impl FnMut(Vec<Result<T, E>>),
     ) -> PairingError {
         let mut holders = VecDeque::<TicketHolder<T, E>>::new();
@@ -138,17 +154,17 @@ impl Pairing {
     }
 
     /// Returns the `results` if the holder has got all items.
-    async fn serve_one<I, T, E>(
+    async fn serve_one<T, E>(
         &self,
         connected: PairedConnection,
-        items: &[I],
-        mut send: impl AsyncFnMut(Peer, &I) -> Result<T, E>,
+        items: usize,
+        mut send: impl AsyncFnMut(SocketAddr, usize, &dyn Fn(Result<T, E>)),
         results: Arc<ItemResults<T, E>>,
     ) -> Option<Arc<ItemResults<T, E>>> {
         if self.send_rest(&connected, items, &mut send, &results).await {
             return Some(results);
         }
-        if results.lock().len() < items.len() {
+        if results.lock().len() < items {
             warn_of_loss(connected.addr);
             return None;
         }
@@ -159,21 +175,29 @@ impl Pairing {
 
     /// Sends the items that have no result yet, and then the end. Returns false if the connection
     /// is lost first.
-    async fn send_rest<I, T, E>(
+    async fn send_rest<T, E>(
         &self,
         connected: &PairedConnection,
-        items: &[I],
-        send: &mut impl AsyncFnMut(Peer, &I) -> Result<T, E>,
+        items: usize,
+        send: &mut impl AsyncFnMut(SocketAddr, usize, &dyn Fn(Result<T, E>)),
         results: &ItemResults<T, E>,
     ) -> bool {
         let sending = async {
-            let sent = results.lock().len();
-            for item in &items[sent..] {
-                let result = send(self.node.peer(connected.addr), item).await;
+            let is_lost = AtomicBool::new(false);
+            let record = |result: Result<T, E>| {
                 if result.is_err() && connected.connection.is_closed() {
+                    is_lost.store(true, Ordering::Relaxed);
+                }
+                if !is_lost.load(Ordering::Relaxed) {
+                    results.lock().push(result);
+                }
+            };
+            let next = || results.lock().len();
+            while next() < items {
+                send(connected.addr, next(), &record).await;
+                if is_lost.load(Ordering::Relaxed) {
                     return false;
                 }
-                results.lock().push(result);
             }
             let failed = results.lock().iter().filter(|result| result.is_err()).count();
             let failed = u32::try_from(failed).unwrap_or(u32::MAX);

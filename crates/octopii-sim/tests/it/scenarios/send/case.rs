@@ -51,6 +51,7 @@ pub(super) enum JobKind {
     Copy {
         quorum: Option<usize>,
     },
+    /// With several hosts, each has a destination of its own.
     Get,
     Watch,
     /// The command after the switch fails on the host at `breaks`.
@@ -139,7 +140,6 @@ impl Case {
         let rng = &mut Rng::labelled(seed, "send");
         let count = 1 + rng.below(4) as usize;
         let job = JobKind::draw(rng, count);
-        let count = if job == JobKind::Get { 1 } else { count };
         let mut case = Self {
             job,
             sources: job.draw_sources(rng),
@@ -192,7 +192,7 @@ impl Case {
                 self.has_timeout = false;
             }
             // Two hosts cannot switch one link.
-            1 if !is_release => {
+            1 if !is_release && self.job != JobKind::Get => {
                 // A slow copy outlasts the retries of a transfer.
                 let is_slow = rng.one_in(2);
                 self.has_timeout &= !is_slow;
@@ -253,6 +253,7 @@ impl Case {
     /// Adds the options that the user has typed to the `defaults` of a job.
     pub(super) fn options(&self, defaults: TransferPlan) -> TransferPlan {
         let mut options = defaults;
+        options.set_temporary_node_id(true);
         options.set_resume(true).set_timeout(self.has_timeout.then_some(TIMEOUT));
         options.set_retries(if self.job == JobKind::Watch { 0 } else { RETRIES });
         options
@@ -282,12 +283,12 @@ impl JobKind {
         use SourceShape::{LargeDirectory, LargeFile, SmallDirectory, SmallFile};
 
         match self {
-            Self::Get => vec![rng.pick(&[LargeFile, LargeFile, LargeDirectory, SmallDirectory])],
             Self::Watch | Self::Release { .. } => vec![rng.pick(&[LargeDirectory, SmallDirectory])],
             Self::Copy { quorum: Some(_) } => vec![SmallFile, rng.pick(&[SmallFile, LargeFile])],
-            Self::Copy { quorum: None } => {
-                // Twenty small files form a bundle.
-                let mut sources = vec![SmallFile; rng.pick(&[0, 0, 2, 20])];
+            Self::Copy { quorum: None } | Self::Get => {
+                // Twenty small files form a bundle, and as many directories travel at once.
+                let small = rng.pick(&[SmallFile, SmallFile, SmallDirectory]);
+                let mut sources = vec![small; rng.pick(&[0, 0, 2, 20])];
                 sources.push(rng.pick(&[
                     LargeFile,
                     LargeDirectory,
@@ -297,12 +298,6 @@ impl JobKind {
                 sources
             }
         }
-    }
-}
-
-impl SourceShape {
-    pub(super) fn is_directory(self) -> bool {
-        matches!(self, Self::SmallDirectory | Self::LargeDirectory)
     }
 }
 

@@ -11,8 +11,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use octopii::NodeId;
 use octopii::release::Installed;
+use octopii::rpc::Router;
+use octopii_copy::internal::serve_sources;
 use octopii_files::internal::{FileNode, FileNodeBuilder};
+use octopii_ssh::internal::paths::LinkPolicy;
 use octopii_ssh::internal::remote::{AfterSwitch, JobHandler, RemoteSide};
 use octopii_ssh::internal::{Delegation, LoginExit, StopSignal};
 use octopii_testkit::loopback::{self, Link};
@@ -140,7 +144,8 @@ impl Fleet {
 }
 
 impl Command {
-    /// Returns the bytes of content that the receiver for a host has written.
+    /// Returns the bytes of content that the receiver for a host has written. All hosts of `get`
+    /// have the same receiver.
     pub(super) fn written(&self, host: usize) -> u64 {
         if self.case.job == JobKind::Get {
             return self.process.disk.writes.borrow().content_bytes;
@@ -279,12 +284,16 @@ impl JobHandler for HostJobs {
         unreachable!("no job is that of rsync")
     }
 
+    fn serve_sources(&self, client: NodeId, links: LinkPolicy, executor: &Executor) -> Router {
+        serve_sources(client, links, executor)
+    }
+
     fn send(&self, delegation: Delegation, job: DuplexStream) -> BoxFuture<'_, io::Result<()>> {
         let command = Rc::clone(&self.command);
-        let serving = spawn_local(async move {
-            let Command { case, executor, recorder, .. } = &*command;
-            source_host::serve(case, executor, &recorder.for_next_sender(), delegation, job).await
-        });
+        let serving =
+            spawn_local(
+                async move { source_host::serve(&command.executor, delegation, job).await },
+            );
         Box::pin(async { serving.await.unwrap() })
     }
 

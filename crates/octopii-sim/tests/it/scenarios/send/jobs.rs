@@ -1,29 +1,21 @@
 //! Runs the commands of a case, as `octopii-cli` does.
 
-use std::path::{Path, PathBuf};
-use std::pin::pin;
+use std::ffi::OsString;
 use std::time::Duration;
 
-use octopii::release::Batch;
-use octopii::transfer::{Existing, TransferPlan};
-use octopii_copy::internal::{
-    Destinations, ReleaseOptions, SendItem, SendItemKind, SendJob, SendMode, SendPlan,
-    SourceHostResumption, check_entries,
-};
+use octopii_copy::internal::{CopyJob, FetchJob, Peer, Peers, Reporting, SourceGroup, find_all};
 use octopii_ssh::internal::paths::LinkPolicy;
 use octopii_ssh::internal::{
-    HostPath, LaunchMethod, LoginTimeout, ReceivePermissions, SILENCE, Session, SessionPlan,
-    StopSignal, Task,
+    HostPath, LaunchMethod, LoginTimeout, ReceivePermissions, RemoteHost, SILENCE, Session,
+    SessionPlan, StopSignal, Task,
 };
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::case::{Case, JobKind, LARGE, RETRIES, SourceChange, SourceShape, TIMEOUT};
 use super::fleet::{BREAKING_JOB, Command, Fleet};
-use super::record::Recorder;
 use super::rules::{self, Places, Run};
-use super::source_host;
-use super::{existing, files};
+use super::{existing, files, plans, routes, source_host};
 
 /// Longest time for a watch to bring its hosts up to date.
 const WATCH_PATIENCE: Duration = Duration::from_secs(300);
@@ -80,6 +72,9 @@ pub(super) async fn run(fleet: &Fleet) {
         let command = fleet.command(case.clone());
         let result = run_command(&command, &places, Vec::new(), StopSignal::never()).await;
         obstacle.check(&places, &result);
+    }
+    if case.source_host.is_some() {
+        routes::compare(fleet, &places.sources).await;
     }
 }
 
@@ -159,7 +154,7 @@ fn stop_signal() -> (oneshot::Sender<()>, StopSignal) {
     (stop, StopSignal(Box::pin(async { stopped.await.unwrap_or_default() })))
 }
 
-async fn run_command(
+pub(super) async fn run_command(
     command: &Command,
     places: &Places,
     job: Vec<u8>,
@@ -169,15 +164,16 @@ async fn run_command(
     let recorder = &command.recorder;
     if command.case.source_host.is_some() {
         let source = command.hosts.last().unwrap().computer.ip;
-        let items = items(&command.case, places, &TransferPlan::push());
-        return source_host::delegate(source, hosts, items, recorder, &mut stop).await;
+        let (case, paths) = (&command.case, &places.sources);
+        let result = source_host::delegate(case, source, hosts, paths, recorder, &mut stop).await;
+        return result.map_err(|error| error.to_string());
     }
 
     let session = Session::start(&command.executor, &hosts, recorder.ssh_events(), &|it| it).await;
     let session = session.unwrap();
     let result = match command.case.job {
-        JobKind::Get => get(&command.case, &session, &places.destinations[0], &mut stop).await,
-        _ => send(&command.case, &session, places, recorder, &mut stop).await,
+        JobKind::Get => get(command, &session, places, stop).await,
+        _ => send(command, &session, places, stop).await,
     };
     session.close().await;
     command.process.exit();
@@ -191,12 +187,13 @@ fn session_plan(command: &Command, places: &Places) -> SessionPlan {
         JobKind::Get => Task::plain_share(),
         JobKind::Release { .. } => Task::Release,
     };
-    let on_hosts = if case.job == JobKind::Get { &places.sources } else { &places.destinations };
-    let paths = command.hosts.iter().zip(on_hosts).map(|(host, path)| HostPath {
-        user: None,
-        host: host.computer.ip.to_string(),
-        path: path.clone(),
-    });
+    let is_get = case.job == JobKind::Get;
+    let paths =
+        command.hosts.iter().zip(&places.destinations).map(|(host, destination)| HostPath {
+            user: None,
+            host: host.computer.ip.to_string(),
+            path: if is_get { places.sources[0].clone() } else { destination.clone() },
+        });
 
     let is_watch = case.job == JobKind::Watch;
     SessionPlan {
@@ -204,7 +201,7 @@ fn session_plan(command: &Command, places: &Places) -> SessionPlan {
         paths: paths.collect(),
         task,
         file: None,
-        more: Vec::new(),
+        shared: if is_get { vec![typed(places); case.hosts.len()] } else { Vec::new() },
         links: LinkPolicy::Insecure,
         suspects: Vec::new(),
         job: Vec::new(),
@@ -226,58 +223,41 @@ fn session_plan(command: &Command, places: &Places) -> SessionPlan {
     }
 }
 
-async fn send(
-    case: &Case,
-    session: &Session,
-    places: &Places,
-    recorder: &Recorder,
-    stop: &mut StopSignal,
-) -> Result<(), String> {
-    let mut options = case.options(TransferPlan::push());
-    options.set_temporary_node_id(true);
-    let mode = match case.job {
-        JobKind::Copy { quorum } => {
-            options.set_quorum(quorum);
-            SendMode::Copy
-        }
-        JobKind::Release { batch, .. } => SendMode::Release(ReleaseOptions {
-            batch: batch.map(Batch::Count),
-            undoes_on_failure: true,
-            hook_timeout: Duration::from_secs(300),
-        }),
-        JobKind::Watch | JobKind::Get => SendMode::Watch,
-    };
-
-    let items = items(case, places, &options);
-    let plan = SendPlan { items: &items, options: &options, mode };
-    let job = SendJob { node: session.node(), plan, observer: recorder };
-    let result = job.run(Destinations::Hosts(session), stop, SourceHostResumption::default()).await;
-    result.map_err(|error| format!("{error:?}"))
+fn typed(places: &Places) -> Vec<OsString> {
+    places.sources.iter().map(Into::into).collect()
 }
 
-fn items(case: &Case, places: &Places, options: &TransferPlan) -> Vec<SendItem> {
-    let item = |(path, shape): (&PathBuf, &SourceShape)| {
-        let kind = if shape.is_directory() { SendItemKind::Directory } else { SendItemKind::File };
-        SendItem::new(path.clone(), kind, options)
-    };
-    places.sources.iter().zip(&case.sources).map(item).collect()
+async fn send(
+    command: &Command,
+    session: &Session,
+    places: &Places,
+    mut stop: StopSignal,
+) -> Result<(), String> {
+    let plan = plans::to_send(&command.case, find_all(&typed(places), LinkPolicy::Insecure));
+    let job = CopyJob { node: session.node(), plan: &plan, events: &command.recorder.job_events() };
+    job.send(Peers::Hosts(session), &mut stop).await.map_err(|error| format!("{error:?}"))
 }
 
 async fn get(
-    case: &Case,
+    command: &Command,
     session: &Session,
-    destination: &Path,
-    stop: &mut StopSignal,
+    places: &Places,
+    stop: StopSignal,
 ) -> Result<(), String> {
-    let addr = session.hosts()[0].first_login().await.map_err(|error| error.to_string())?;
-    let mut options = case.options(TransferPlan::fetch());
-    options.set_existing(Existing::Replace);
-    std::fs::create_dir_all(destination).unwrap();
-
-    let node = session.node();
-    let fetch = node.fetch(addr, session.shared().remove(0), destination.join("")).plan(options);
-    let fetched = stop.guard_transfer(node, "stopped", pin!(fetch.dial_once().into_future())).await;
-    let fetched = fetched.map_err(|stopped| stopped.to_string())?;
-    let fetched = fetched.map_err(|error| error.to_string())?;
-    check_entries(fetched.tree.as_deref(), true).map_err(|error| error.to_string())
+    let group = |host: &RemoteHost| SourceGroup {
+        node: session.node().clone(),
+        peer: Peer::Host(host.clone()),
+        others: Vec::new(),
+        typed: places.sources.clone(),
+    };
+    let job = FetchJob {
+        groups: session.hosts().iter().map(group).collect(),
+        is_by_host: true,
+        needs_kinds: false,
+        reporting: Reporting::default(),
+        events: &command.recorder.job_events(),
+    };
+    let planner =
+        plans::ByHost { case: &command.case, session, destinations: &places.destinations };
+    job.run(&planner, stop).await.map_err(|error| error.to_string())
 }

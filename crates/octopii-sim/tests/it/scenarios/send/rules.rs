@@ -33,14 +33,11 @@ pub(super) struct Run<'a> {
 
 impl Places {
     pub(super) fn new(fleet: &Fleet, destination: &str) -> Self {
-        let is_get = fleet.case.job == JobKind::Get;
-        let local = std::slice::from_ref(&fleet.local);
-        let (senders, receivers) =
-            if is_get { (&*fleet.homes, local) } else { (local, &*fleet.homes) };
-        let source = |number| senders[0].join(format!("source{number}"));
+        // The files are real, so any number of hosts can read them.
+        let source = |number| fleet.local.join(format!("source{number}"));
         Self {
             sources: (0..fleet.case.sources.len()).map(source).collect(),
-            destinations: receivers.iter().map(|home| home.join(destination)).collect(),
+            destinations: fleet.homes.iter().map(|home| home.join(destination)).collect(),
         }
     }
 
@@ -65,7 +62,10 @@ pub(super) fn check(run: &Run<'_>) {
             check_copy(run, quorum);
             check_summary(run);
         }
-        JobKind::Get => check_copy(run, None),
+        JobKind::Get => {
+            check_copy(run, None);
+            check_summary(run);
+        }
         JobKind::Watch => assert_eq!(run.result, Ok(())),
         JobKind::Release { breaks, .. } => check_release(run, breaks),
     }
@@ -128,9 +128,14 @@ fn check_resumption(run: &Run<'_>, at: usize, host: &HostCase) {
         return;
     }
     let size: u64 = run.places.sources.iter().map(|source| files::size(source)).sum();
-    let losses = run.command.hosts[at].losses.get() as u64 + source_host_losses(run);
+    let is_get = run.command.case.job == JobKind::Get;
+    let senders = if is_get { 0..run.command.case.hosts.len() } else { at..at + 1 };
+    let limit = |at: usize| {
+        let losses = run.command.hosts[at].losses.get() as u64 + source_host_losses(run);
+        size + (losses + 1) * REPEATED_BYTES
+    };
     let written = run.command.written(at);
-    let is_frugal = written <= size + (losses + 1) * REPEATED_BYTES;
+    let is_frugal = written <= senders.map(limit).sum();
     assert!(is_frugal, "rule 1: host {at} has written {written} bytes for {size}");
 
     // A file that is too short to resume leaves the partial file of another version to expire.
@@ -198,23 +203,29 @@ fn check_summary(run: &Run<'_>) {
     };
 
     let sources = 0..case.sources.len();
-    let reached: Vec<_> =
-        (0..case.hosts.len()).filter(|at| !summary.destinations[*at].is_absent).collect();
+    assert_eq!(summary.by_peer.len(), case.hosts.len(), "rule 6: {summary:?}");
+    let reached: Vec<_> = (0..case.hosts.len()).filter(|at| summary.by_peer[*at].reached).collect();
     // A host can have a file of which the command knows nothing.
     let is_exact = case.earlier_attempt.is_none() && !case.has_shared_home() && !ends_early(case);
     for &at in &reached {
         let has = sources.clone().filter(|source| run.places.has(at, *source)).count();
-        let told = summary.destinations[at].good;
+        let told = summary.by_peer[at].good;
         assert!(
             told == has || (told < has && !is_exact),
             "rule 6: host {at} has {has}, not {told}"
         );
     }
 
+    if case.job == JobKind::Get {
+        let told: usize = summary.by_peer.iter().map(|host| host.good).sum();
+        let counts = (summary.paths, summary.good);
+        return assert_eq!(counts, (case.hosts.len() * sources.len(), told), "rule 6: {summary:?}");
+    }
+
     let holders = |source| reached.iter().filter(|at| run.places.has(**at, source)).count();
     let anywhere = sources.clone().filter(|source| holders(*source) > 0).count();
     let everywhere = sources.filter(|source| holders(*source) == reached.len()).count();
-    let told = (summary.sent, summary.sent - summary.partial);
+    let told = (summary.sent(), summary.sent() - summary.partial());
     assert!(told.0 <= anywhere && told.1 <= everywhere, "rule 6: {summary:?}");
     assert!(!is_exact || told == (anywhere, everywhere), "rule 6: {summary:?}");
 }

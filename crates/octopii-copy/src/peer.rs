@@ -1,4 +1,4 @@
-//! The receivers of a job.
+//! The other ends of a job.
 
 pub(crate) mod groups;
 
@@ -15,46 +15,58 @@ const ORPHAN_LIFETIME: Duration = SILENCE.saturating_add(Duration::from_secs(5))
 
 /// Where a job sends to.
 #[derive(Clone, Copy)]
-pub enum Destinations<'a> {
+pub enum Peers<'a> {
     /// The hosts of a session.
     Hosts(&'a Session),
     /// Running nodes, after their names in the output.
-    Peers(&'a [(PeerName, Address)]),
+    Nodes(&'a [(PeerName, Address)]),
 }
 
-/// An ssh host, or a running node.
-pub(crate) enum Destination {
+/// One other end.
+#[derive(Clone)]
+pub enum Peer {
+    /// A host that ssh reaches. It runs this version, and its user is the user of the command.
     Host(RemoteHost),
-    Peer(PeerName, Address),
+    /// A running node, after its name in the output.
+    Node(PeerName, Address),
 }
 
-impl<'a> Destinations<'a> {
+impl<'a> Peers<'a> {
     pub(crate) fn session(self) -> Option<&'a Session> {
         match self {
             Self::Hosts(session) => Some(session),
-            Self::Peers(_) => None,
+            Self::Nodes(_) => None,
         }
     }
 
-    pub(crate) fn to_vec(self) -> Vec<Destination> {
+    /// Returns the peer at this position.
+    pub fn get(self, position: usize) -> Peer {
         match self {
-            Self::Hosts(session) => {
-                session.hosts().iter().cloned().map(Destination::Host).collect()
-            }
-            Self::Peers(peers) => {
-                let peer = |(label, address)| Destination::Peer(label, address);
-                peers.iter().cloned().map(peer).collect()
-            }
+            Self::Hosts(session) => Peer::Host(session.hosts()[position].clone()),
+            Self::Nodes(nodes) => Peer::Node(nodes[position].0.clone(), nodes[position].1.clone()),
         }
+    }
+
+    pub(crate) fn to_vec(self) -> Vec<Peer> {
+        let count = match self {
+            Self::Hosts(session) => session.hosts().len(),
+            Self::Nodes(nodes) => nodes.len(),
+        };
+        (0..count).map(|position| self.get(position)).collect()
     }
 }
 
-impl Destination {
-    pub(crate) fn label(&self) -> PeerName {
+impl Peer {
+    /// Returns the name in the output.
+    pub fn name(&self) -> PeerName {
         match self {
             Self::Host(host) => host.name(),
-            Self::Peer(label, _) => label.clone(),
+            Self::Node(name, _) => name.clone(),
         }
+    }
+
+    pub(crate) fn is_host(&self) -> bool {
+        matches!(self, Self::Host(_))
     }
 
     pub(crate) fn is_reached(&self) -> bool {
@@ -65,13 +77,13 @@ impl Destination {
     pub(crate) fn logins(&self) -> u64 {
         match self {
             Self::Host(host) => host.logins(),
-            Self::Peer(..) => 0,
+            Self::Node(..) => 0,
         }
     }
 
     /// Returns how long a transfer with these `options` waits for the process of a lost login.
     pub(crate) fn orphan_wait(&self, options: &TransferPlan) -> Duration {
-        if matches!(self, Self::Peer(..)) || options.retries() == 0 {
+        if !self.is_host() || options.retries() == 0 {
             return Duration::ZERO;
         }
         options.timeout().map_or(ORPHAN_LIFETIME, |limit| limit.min(ORPHAN_LIFETIME))
@@ -84,14 +96,14 @@ impl Destination {
                 Some(addr) => lost_host(host, addr).map_or(Ok(addr), Err),
                 None => Err(ConnectError::EndpointClosed),
             },
-            Self::Peer(_, address) => node.resolve(address).await,
+            Self::Node(_, address) => node.resolve(address).await,
         }
     }
 }
 
 /// Returns the error for a host at `addr` that an earlier transfer has given up. Further items
 /// would only repeat its retries.
-pub fn lost_host(host: &RemoteHost, addr: SocketAddr) -> Option<ConnectError> {
+pub(crate) fn lost_host(host: &RemoteHost, addr: SocketAddr) -> Option<ConnectError> {
     let reason = host.final_loss()?.to_string();
     Some(ConnectError::InvalidAddress { addr, reason })
 }

@@ -27,7 +27,7 @@ impl ReleasePrinter {
     }
 
     /// Prints the result of the host `peer`.
-    pub(super) fn print(&mut self, peer: &str, event: ReleaseEvent<'_>) {
+    pub(super) fn print(&mut self, peer: &str, event: ReleaseEvent) {
         self.waiting.push_back(HostResult::new(peer, event));
         while !self.waiting.is_empty() && self.output.has_room() {
             self.print_next();
@@ -41,10 +41,9 @@ impl ReleasePrinter {
         let output = if is_success { self.output } else { self.output.quiet(false) };
         output.result(line, &object);
     }
-}
 
-impl Drop for ReleasePrinter {
-    fn drop(&mut self) {
+    /// Prints the waiting lines.
+    pub(super) fn flush(&mut self) {
         while !self.waiting.is_empty() {
             self.print_next();
         }
@@ -52,7 +51,7 @@ impl Drop for ReleasePrinter {
 }
 
 impl HostResult {
-    fn new(peer: &str, event: ReleaseEvent<'_>) -> Self {
+    fn new(peer: &str, event: ReleaseEvent) -> Self {
         let failure = |state: &str, error: &str| Self {
             line: format!("{peer}  {state}"),
             object: json!({ "peer": peer, "success": false, "error": error }),
@@ -72,7 +71,9 @@ impl HostResult {
                 let line = format!("{peer}  version {version} is current ({size}, {detail})");
                 Self { line, object, is_success: true }
             }
-            ReleaseEvent::Failed(error) => failure(&format!("failed: {}", one_line(error)), error),
+            ReleaseEvent::Failed(error) => {
+                failure(&format!("failed: {}", one_line(&error)), &error)
+            }
             ReleaseEvent::Waiting { has_switched_before } => {
                 let state = match has_switched_before {
                     true => "already switched to this version in an earlier run, and keeps it",
@@ -90,7 +91,7 @@ impl HostResult {
 }
 
 /// Names the hosts that may still have the new version, with the command that repairs them.
-pub(super) fn describe(rollout: &FailedRollout) -> Failure {
+pub(crate) fn describe(rollout: &FailedRollout) -> Failure {
     let FailedRollout { failed, hosts, not_rolled_back, is_stopped } = rollout;
     let mut state = format!("{failed} of {hosts} hosts failed, and ");
     if not_rolled_back.is_empty() {
