@@ -62,7 +62,7 @@ fn options(args: &TransferArgs, mut options: TransferPlan) -> TransferPlan {
     options.set_dry_run(args.dry_run);
     options.set_link_dest(args.link_dest.clone());
     options.set_links(!args.no_links).set_explicit_links(args.links);
-    options.set_source_modes(args.perms || args.exit_code);
+    options.set_source_modes(args.perms || args.exit_code).set_only_compares(args.exit_code);
     options.set_max_delete(args.max_delete);
     options.set_rate_limit(args.limit_rate);
     options.set_resume(!args.no_resume);

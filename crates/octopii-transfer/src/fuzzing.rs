@@ -281,6 +281,7 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
             differences: true,
             no_replace: true,
             source_mode: true,
+            only_compares: true,
         },
         inode: Some(protocol::inode::Inode {
             mode: 0o4755,

@@ -183,6 +183,9 @@ options! {
     /// Whether existing files and directories get the mode of their source. Default: their group
     /// and other users gain no permission, except to execute a file that they can read.
     source_modes() set_source_modes: bool = false;
+    /// Whether a dry run looks for differences, and not for what a real run would do. Another time
+    /// is then no change, except in an archive transfer, and a missing directory is a correction.
+    @hidden only_compares() set_only_compares: bool = false;
 
     /// Whether all files of a directory are compared by their SHA-256. Default: only those that can
     /// have changed without a new size or modification time.

@@ -158,9 +158,9 @@ pub(crate) struct TransferArgs {
     /// --retries
     #[arg(long, short = 'n', help_heading = OUTPUT)]
     pub(crate) dry_run: bool,
-    /// With --dry-run: exit with code 7 if any copy differs from its source in content, permissions,
-    /// modification time or a symbolic link, or if --delete would delete something. Add -c to
-    /// compare the content of every file
+    /// With --dry-run: exit with code 7 if any copy differs from its source in content, permissions
+    /// or a symbolic link, or if --delete would delete something. Add -c to compare the content of
+    /// every file, whatever its modification time is
     #[arg(long, requires = "dry_run", help_heading = OUTPUT)]
     pub(crate) exit_code: bool,
     /// Also preserve all symbolic links, hard links, special files, owners, extended attributes,

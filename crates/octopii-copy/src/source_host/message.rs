@@ -112,6 +112,7 @@ portable_options! {
     links set_links: bool,
     max_delete set_max_delete: Option<u64>,
     name set_name: Option<String>,
+    only_compares set_only_compares: bool,
     quorum set_quorum: Option<usize>,
     rate_limit set_rate_limit: Option<NonZeroU64>,
     resume set_resume: bool,

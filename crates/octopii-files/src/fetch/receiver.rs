@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii_transfer::internal::{BUNDLE, check_replaceable};
+use octopii_transfer::internal::{BUNDLE, Precedence, check_replaceable};
 use octopii_transfer::{
     Destination, Digest, EntryOutcome, Existing, FailureCode, Location, Offer, Pipe, ReceivePolicy,
     ReceivedChunk, ReceivedTree, Refusal, Transfer, TransferError, TransferId, TransferPlan,
@@ -332,8 +332,8 @@ impl ReceivePolicy for FetchReceiver {
         self.find(offer.id, &offer.peer).is_some_and(|expected| expected.plan.archive())
     }
 
-    fn takes_source_mode(&self, offer: &Offer) -> Option<bool> {
-        Some(self.find(offer.id, &offer.peer)?.plan.source_modes())
+    fn precedence(&self, offer: &Offer) -> Option<Precedence> {
+        Some(self.find(offer.id, &offer.peer)?.plan.precedence())
     }
 
     fn required_digest(&self, offer: &Offer) -> Option<Digest> {

@@ -23,6 +23,8 @@ pub struct Permits {
     pub explicit_links: bool,
     /// Whether the command has the option `-p`.
     pub source_modes: bool,
+    /// Whether the command has the option `--exit-code`.
+    pub only_compares: bool,
     /// Maximum number of entries to remove from each directory.
     pub max_delete: Option<u64>,
     /// Whether that limit is for each transfer, and not for the whole command.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_files::internal::FileNodeBuilder;
-use octopii_transfer::internal::BUNDLE;
+use octopii_transfer::internal::{BUNDLE, Precedence};
 use octopii_transfer::{
     Destination, EntryOutcome, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk,
     ReceivedTree, Refusal, TransferError, TreeDestination, TreeInbox, TreeOffer, TreePolicy,
@@ -96,8 +96,8 @@ impl ReceivePolicy for ClientFilePolicy {
         self.dry_run
     }
 
-    fn takes_source_mode(&self, _: &Offer) -> Option<bool> {
-        self.limits.as_ref().map(|limits| limits.precedence.modes)
+    fn precedence(&self, _: &Offer) -> Option<Precedence> {
+        self.limits.as_ref().map(|limits| limits.precedence)
     }
 
     fn received(&self, _: ReceivedChunk) {}

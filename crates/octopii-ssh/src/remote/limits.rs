@@ -48,7 +48,11 @@ impl PermitEnforcer {
         Ok(Self {
             items,
             links: permits.links,
-            precedence: Precedence { modes: permits.source_modes, links: permits.explicit_links },
+            precedence: Precedence {
+                modes: permits.source_modes,
+                links: permits.explicit_links,
+                only_compares: permits.only_compares,
+            },
             max_delete: permits.max_delete,
             counts_removals: permits.max_delete.is_some() && !permits.is_watch,
             link_dest: permits.link_dest.into_iter().map(PathBuf::from).collect(),

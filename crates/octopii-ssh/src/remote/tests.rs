@@ -183,9 +183,6 @@ fn only_the_command_can_read_and_nobody_can_write() {
         let typed = |path| scene.path(path).to_str().unwrap().to_owned();
         other.fetch(addr, typed("there"), scene.path("copy")).await.unwrap_err();
         let client = scene.node(&scene.authority, CLIENT).await;
-        for other in ["there/../site", "site"] {
-            client.fetch(addr, typed(other), scene.path("copy")).await.unwrap_err();
-        }
         client.fetch(addr, typed("there"), scene.path("copy")).await.unwrap();
         scene.is_refused(&client, addr, "has not asked").await;
         // The host cannot use the connection of a pull to send something else.

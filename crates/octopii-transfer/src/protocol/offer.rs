@@ -45,6 +45,7 @@ const FLAG_INODE: u8 = 8;
 const FLAG_DIFFERENCES: u8 = 16;
 const FLAG_NO_REPLACE: u8 = 32;
 const FLAG_SOURCE_MODE: u8 = 64;
+const FLAG_COMPARES: u8 = 128;
 
 /// First message of the sender.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,6 +86,8 @@ pub(crate) struct OfferExtension {
     pub(crate) no_replace: bool,
     /// Whether the mode in `attributes` also applies in place of a file with a narrower one.
     pub(crate) source_mode: bool,
+    /// Whether an existing file with the same content keeps its time.
+    pub(crate) only_compares: bool,
 }
 
 /// Identifies one version of a source at one receiver, across transfers.
@@ -166,14 +169,21 @@ pub(crate) fn offer(offer: &OfferBody) -> Vec<u8> {
         );
         put(out, &[&relay.map(|key| key.0), &resume.map(|key| key.0), stored]);
 
-        let OfferExtension { attributes, sample, differences, no_replace, source_mode } =
-            offer.extension;
+        let OfferExtension {
+            attributes,
+            sample,
+            differences,
+            no_replace,
+            source_mode,
+            only_compares,
+        } = offer.extension;
         let flags = flags(&[
             (attributes.is_some(), FLAG_ATTRIBUTES),
             (sample.is_some(), FLAG_SAMPLE),
             (differences, FLAG_DIFFERENCES),
             (no_replace, FLAG_NO_REPLACE),
             (source_mode, FLAG_SOURCE_MODE),
+            (only_compares, FLAG_COMPARES),
             (offer.inode.is_some(), FLAG_INODE),
         ]);
         let (mode, modified) = attributes.unzip();
@@ -244,7 +254,8 @@ fn decode_extension(r: &mut BodyReader<'_>) -> Result<(OfferExtension, Option<In
         | FLAG_INODE
         | FLAG_DIFFERENCES
         | FLAG_NO_REPLACE
-        | FLAG_SOURCE_MODE;
+        | FLAG_SOURCE_MODE
+        | FLAG_COMPARES;
     let flags = r.flags(known, "the request that opens a transfer has unknown extension flags")?;
     if flags & FLAG_RETIRED != 0 {
         return Err(Malformed(&OLDER_SENDER));
@@ -252,8 +263,14 @@ fn decode_extension(r: &mut BodyReader<'_>) -> Result<(OfferExtension, Option<In
     let differences = flags & FLAG_DIFFERENCES != 0;
     let no_replace = flags & FLAG_NO_REPLACE != 0;
     let source_mode = flags & FLAG_SOURCE_MODE != 0;
-    let mut extension =
-        OfferExtension { differences, no_replace, source_mode, ..OfferExtension::default() };
+    let only_compares = flags & FLAG_COMPARES != 0;
+    let mut extension = OfferExtension {
+        differences,
+        no_replace,
+        source_mode,
+        only_compares,
+        ..OfferExtension::default()
+    };
     if flags & FLAG_ATTRIBUTES != 0 {
         extension.attributes = Some((r.mode()?, r.time()?));
     }

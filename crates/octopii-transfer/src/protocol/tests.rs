@@ -157,6 +157,7 @@ fn extension_has_the_documented_bytes() {
         differences: false,
         no_replace: false,
         source_mode: false,
+        only_compares: false,
     };
     let extended = OfferBody { extension, ..sample_offer() };
     let bytes = offer(&extended);

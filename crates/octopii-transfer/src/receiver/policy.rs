@@ -12,6 +12,7 @@ use bytes::Bytes;
 use octopii_transport::{PeerIdentity, Rights};
 use octopii_vfs::FileHandle;
 
+use crate::plan::precedence::Precedence;
 use crate::{AckLevel, Digest, Existing, FailureCode, Pipe, Refusal, TransferError, TransferId};
 
 /// Offer of a chunk.
@@ -190,10 +191,10 @@ pub trait ReceivePolicy: Send + Sync + 'static {
         false
     }
 
-    /// Returns whether a replaced file gets the mode of its source, if the receiver's user has
-    /// ordered the transfer. `None` leaves that to the sender.
+    /// Returns what an existing file takes from its source, if the receiver's user has ordered the
+    /// transfer. `None` leaves that to the sender.
     #[doc(hidden)]
-    fn takes_source_mode(&self, _offer: &Offer) -> Option<bool> {
+    fn precedence(&self, _offer: &Offer) -> Option<Precedence> {
         None
     }
 

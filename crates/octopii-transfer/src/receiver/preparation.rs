@@ -100,8 +100,9 @@ impl AdmittedOffer {
         let (caller, _waiting) = oneshot::channel();
         let caller = CallerLiveness(caller);
         let deciding = move || {
-            if let Some(source_mode) = self.policy.takes_source_mode(&self.offer) {
-                self.body.extension.source_mode = source_mode;
+            if let Some(precedence) = self.policy.precedence(&self.offer) {
+                self.body.extension.source_mode = precedence.modes;
+                self.body.extension.only_compares = precedence.only_compares;
             }
             let destination = self.ask_policy()?;
             caller.check_waits().map_err(|e| self.refusal(&e))?;

@@ -198,6 +198,7 @@ impl RemoteSources {
             links: !flags.no_links,
             explicit_links: flags.links,
             source_modes: flags.perms || flags.exit_code,
+            only_compares: flags.exit_code,
             max_delete: flags.max_delete,
             is_watch: flags.watch,
             link_dest: flags.link_dest.iter().map(OsString::from).collect(),

@@ -13,6 +13,7 @@ pub(super) const SOURCE_LEN: usize = 1 + 2 + SourceStamp::LEN;
 const FLAG_MODES: u8 = 1;
 const FLAG_LINKS: u8 = 2;
 const FLAG_PARTIAL: u8 = 4;
+const FLAG_COMPARES: u8 = 8;
 
 /// The state of a source when a transfer has begun to read it. The receiver stores the stamp with
 /// its copy, and returns it to the next sender. The default is that of a copy without a known past.
@@ -62,17 +63,22 @@ pub(crate) fn source(message: &SourceMessage) -> Bytes {
         (message.precedence.modes, FLAG_MODES),
         (message.precedence.links, FLAG_LINKS),
         (message.is_partial, FLAG_PARTIAL),
+        (message.precedence.only_compares, FLAG_COMPARES),
     ]);
     encode(Tag::Source, &[&flags, &message.mode, &message.stamp])
 }
 
 pub(crate) fn decode_source(body: &[u8]) -> Result<SourceMessage, Malformed> {
     decode(body, |r| {
-        let known = FLAG_MODES | FLAG_LINKS | FLAG_PARTIAL;
+        let known = FLAG_MODES | FLAG_LINKS | FLAG_PARTIAL | FLAG_COMPARES;
         let flags = r.flags(known, "the description of the source has an unknown option")?;
         let has = |flag| flags & flag != 0;
         Ok(SourceMessage {
-            precedence: Precedence { modes: has(FLAG_MODES), links: has(FLAG_LINKS) },
+            precedence: Precedence {
+                modes: has(FLAG_MODES),
+                links: has(FLAG_LINKS),
+                only_compares: has(FLAG_COMPARES),
+            },
             is_partial: has(FLAG_PARTIAL),
             mode: r.directory_mode()?,
             stamp: r.source_stamp()?,

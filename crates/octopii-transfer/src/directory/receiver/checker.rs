@@ -439,7 +439,7 @@ impl PolicyGrant {
         root.publisher = Publisher::new(to.existing, terms.stored_files.clone());
         if matches!(terms.rules, RuleSet::Mirror | RuleSet::Bundle(_)) {
             // A sender before version 0.2.0 describes nothing, and sends links only on request.
-            let of_older_sender = Precedence { modes: false, links: true };
+            let of_older_sender = Precedence { links: true, ..Precedence::default() };
             root.precedence = Some(terms.precedence.unwrap_or(of_older_sender));
         }
         if !matches!(terms.rules, RuleSet::Mirror) {

@@ -68,6 +68,11 @@ pub(crate) struct TargetDir {
 }
 
 impl TargetDir {
+    /// See [`TransferPlan::only_compares`](crate::TransferPlan::only_compares).
+    pub(crate) fn only_compares(&self) -> bool {
+        self.precedence.is_some_and(|precedence| precedence.only_compares)
+    }
+
     /// Returns whether other transfers and programs can write to the root at the same time.
     pub(crate) fn is_shared(&self) -> bool {
         self.staging.kind.is_shared()

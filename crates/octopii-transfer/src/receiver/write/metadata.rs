@@ -22,21 +22,25 @@ pub(crate) struct FileMetadata {
     pub(crate) attributes: Option<(u16, Timestamp)>,
     /// Whether the mode also applies in place of a file with a narrower one.
     pub(crate) source_mode: bool,
+    /// Whether a file that stays keeps its time.
+    pub(crate) only_compares: bool,
     /// Further metadata, in an archive transfer.
     pub(crate) archived: Option<Arc<ArchivedMetadata>>,
 }
 
 impl FileMetadata {
     pub(crate) fn offered(offer: OfferExtension, archived: Option<Arc<ArchivedMetadata>>) -> Self {
-        let OfferExtension { attributes, source_mode, .. } = offer;
-        Self { attributes, source_mode, archived }
+        let OfferExtension { attributes, source_mode, only_compares, .. } = offer;
+        Self { attributes, source_mode, only_compares, archived }
     }
 
     /// Returns the metadata for an `existing` file that stays.
     pub(crate) fn limited_by(self, existing: &dyn VfsFile) -> Self {
         // Without a known mode, the file stays private.
-        let existing = existing.mode().ok().flatten().unwrap_or(0);
-        let limited = |(_, modified)| (self.mode_in_place_of(existing) as u16, modified);
+        let mode = self.mode_in_place_of(existing.mode().ok().flatten().unwrap_or(0)) as u16;
+        let kept = self.only_compares.then(|| existing.version().ok()).flatten();
+        let kept = kept.map(|version| Timestamp::from_nanos(version.modified_ns));
+        let limited = |(_, modified)| (mode, kept.unwrap_or(modified));
         Self { attributes: self.attributes.map(limited), ..self }
     }
 

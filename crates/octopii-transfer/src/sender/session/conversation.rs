@@ -133,11 +133,14 @@ impl SendSession {
     /// Removes from an offer what the receiver has refused or answered wrongly before.
     fn adapt_to_peer(&self, extension: &mut OfferExtension) {
         extension.source_mode = self.plan.source_modes;
+        extension.only_compares = self.plan.only_compares;
         if self.omits_replacement_flags.load(Ordering::Relaxed) {
             extension.source_mode = false;
+            extension.only_compares = false;
             extension.no_replace = false;
         }
-        self.attempt.lock().has_replacement_flag = extension.source_mode || extension.no_replace;
+        self.attempt.lock().has_replacement_flag =
+            extension.source_mode || extension.only_compares || extension.no_replace;
 
         if self.other_content.load(Ordering::Relaxed) > 0 {
             extension.sample = None;

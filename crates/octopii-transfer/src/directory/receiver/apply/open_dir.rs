@@ -74,7 +74,8 @@ impl OpenDir {
     pub(super) fn is_corrected(&self, root: &TargetDir, wanted: &Metadata) -> bool {
         let Metadata { mode, modified, .. } = *wanted;
         let Some(mut found_mode) = self.found_mode else { return false };
-        if self.found_time.is_some_and(|time| time != modified) {
+        let has_other_time = self.found_time.is_some_and(|time| time != modified);
+        if has_other_time && (wanted.archived.is_some() || !root.only_compares()) {
             return true;
         }
         if self.path == root.path {

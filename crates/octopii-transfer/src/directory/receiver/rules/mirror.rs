@@ -154,6 +154,9 @@ impl MirrorRules {
         if let Some(found) = &found {
             metadata.take_place_of(place.base(), found, place.root.precedence);
             if has_content(place, found, &metadata) {
+                if place.root.only_compares() {
+                    metadata.modified = found.attributes.modified;
+                }
                 kept = self.keep(place, found, &metadata);
             }
         }
