@@ -58,6 +58,7 @@ Exit codes:
   4    no node could be reached
   5    the key or the release does not exist
   6    a condition, such as --if-revision, was not met
+  7    --exit-code has found a copy that differs
   130  interrupted
 
 Environment variables (for those of a node, see `octopii node --help`):

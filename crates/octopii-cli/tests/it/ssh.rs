@@ -4,6 +4,8 @@
 mod as_typed;
 mod backups;
 mod bundles;
+mod by_host;
+mod comparing;
 mod complete;
 mod copied_links;
 mod data_port;

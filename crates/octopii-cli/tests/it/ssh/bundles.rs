@@ -79,3 +79,83 @@ fn file_replaces_no_symlink_or_directory_and_follows_its_own_symlink() {
     assert_eq!(scene.text("hosts/web1/in/30"), "content 31");
     assert_eq!(scene.text("hosts/web1/in/12"), "content 12");
 }
+
+fn fetch(scene: &Scene, options: &[&str]) -> (Output, Vec<Value>) {
+    let output = scene.run(&[&["get", "--json", "source:logs/*", "in/"], options].concat());
+    let printed = stdout(&output);
+    let lines = printed.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let results = lines.filter(|line| line["event"].is_null()).collect();
+    (output, results)
+}
+
+#[test]
+fn fetched_files_share_a_transfer_also_with_limits() {
+    for options in [&[][..], &["--timeout", "1h"], &["--limit-rate", "10M"]] {
+        let scene = scene();
+        let (output, results) = fetch(&scene, options);
+        succeeded(&output);
+        assert_eq!(results.len(), FILES);
+        for (n, result) in results.iter().enumerate() {
+            let content = format!("content {n}");
+            assert_eq!(scene.text(format!("in/{n:02}")), content);
+            assert_eq!(result["path"], format!("in/{n:02}"));
+            assert_eq!(result["sha256"], Digest::of(content.as_bytes()).to_string());
+        }
+        assert_eq!(results[1]["seconds"], results[FILES - 2]["seconds"], "{options:?}");
+        assert_eq!(scene.path("in").read_dir().unwrap().count(), FILES);
+    }
+}
+
+#[test]
+fn fetched_files_follow_the_rule_for_existing_names() {
+    for (rule, code, text, files) in [
+        ("replace", 0, "content 8", FILES),
+        ("skip", 0, "mine", FILES),
+        ("refuse", 1, "mine", FILES),
+        ("keep-both", 0, "mine", FILES + 1),
+    ] {
+        let scene = scene();
+        scene.put("in/08", "mine");
+        let (output, _) = fetch(&scene, &["--existing", rule]);
+        assert_eq!(output.status.code(), Some(code), "{rule}: {output:?}");
+        assert_eq!([scene.text("in/08"), scene.text("in/09")], [text, "content 9"], "{rule}");
+        assert_eq!(scene.path("in").read_dir().unwrap().count(), files, "{rule}");
+    }
+}
+
+#[test]
+fn delete_acts_only_inside_each_of_many_directories() {
+    for (line, copy) in [
+        ("get --delete --existing replace source:projects/* in/", "in"),
+        ("send --delete --from source projects/* web1:in/", "hosts/web1/in"),
+    ] {
+        let scene = scene();
+        for n in 0..20 {
+            scene.put(format!("hosts/source/projects/{n:02}/file"), n.to_string());
+        }
+        for path in ["07/old", "mine", "other/file"] {
+            scene.put(format!("{copy}/{path}"), "");
+        }
+        succeeded(&scene.line(line));
+        assert_eq!(scene.names(&format!("{copy}/07")), "file", "{line}");
+        assert_eq!(scene.text(format!("{copy}/19/file")), "19");
+        assert!(["mine", "other/file"].iter().all(|path| scene.path(copy).join(path).exists()));
+    }
+}
+
+#[test]
+fn a_list_from_find_selects_the_same_files_on_each_route() {
+    for (line, source, copy) in [
+        ("send site web1:in/", "site", "hosts/web1/in"),
+        ("get source:site in/", "hosts/source/site", "in"),
+        ("send --from source site web1:in/", "hosts/source/site", "hosts/web1/in"),
+    ] {
+        let scene = scene();
+        for name in ["listed", "other"] {
+            scene.put(format!("{source}/{name}"), "");
+        }
+        scene.put("list", "site/listed\n");
+        succeeded(&scene.line(&format!("{line} --files-from list")));
+        assert_eq!(scene.names(&format!("{copy}/site")), "listed", "{line}");
+    }
+}
