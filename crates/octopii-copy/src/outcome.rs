@@ -207,12 +207,16 @@ impl Outcome {
         Some(Error::new(kind, self.error.as_deref().unwrap_or_default()))
     }
 
-    /// Returns whether the receiver has changed, or would change in a real run.
-    pub(crate) fn has_changes(&self) -> bool {
+    /// Returns false only if the receiver has not changed, or would not in a real run.
+    pub(crate) fn may_differ(&self, item: &Item) -> bool {
         let has_other_content = match &self.content {
             Content::File(file) => file.resumed < file.bytes,
             Content::PlannedFile { would, .. } => *would == FileAction::Send,
-            Content::Directory(report) => report.stored > 0 || report.removed > 0,
+            Content::Directory(report) => {
+                // An ordinary dry run does not tell an empty copy from a missing one.
+                let may_be_missing = report.unchanged == 0 && !item.options.only_compares();
+                report.stored > 0 || report.removed > 0 || may_be_missing
+            }
             Content::Unknown => self.cause == Some(Cause::Skipped),
         };
         has_other_content || self.corrected > 0

@@ -54,7 +54,7 @@ impl<'a> TicketSender<'a> {
             let items = &self.job.plan.items;
             let on_counted = |at: usize, outcome: &Outcome| {
                 let mut tally = ItemTally::default();
-                tally.add(outcome);
+                tally.add(&items[at], outcome);
                 if tally.result(&items[at]).error.is_some() {
                     return record(Err(outcome.clone()));
                 }

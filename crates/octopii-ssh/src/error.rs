@@ -140,16 +140,6 @@ impl Error {
         }
     }
 
-    /// Returns an error that the `peer` has reported for a typed path. An ssh host is named, and
-    /// neither its text nor its exit code is trusted.
-    pub fn from_host(self, peer: &PeerName) -> Self {
-        if !peer.is_host() {
-            return self;
-        }
-        let kind = if self.kind == ErrorKind::Usage { self.kind } else { ErrorKind::Failed };
-        Self::new(kind, format_args!("{peer}: {self}"))
-    }
-
     /// Returns the cause.
     pub fn kind(&self) -> ErrorKind {
         self.kind

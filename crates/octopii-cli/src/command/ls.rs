@@ -35,7 +35,7 @@ async fn list(output: Output, delivery: &Delivery, path: PathBuf) -> Result<(), 
     let peer = delivery.peer(0);
     let sources = SharedSources::open(&node, &peer).await?;
     let found = sources.find(std::slice::from_ref(&path), false).await?.remove(0);
-    let failure = |found: &Found| found.error().map(|error| error.clone().from_host(&peer.name()));
+    let failure = |found: &Found| found.error().cloned();
     match &found[..] {
         [] => {
             return Err(Failure::failed(format!("{}: nothing matches the wildcards", peer.name())));

@@ -168,8 +168,8 @@ fn many_files_do_not_each_wait_for_a_dead_peer() {
 }
 
 #[test]
-fn files_with_a_time_limit_travel_one_by_one() {
-    arrive_in_order(&[], &["--timeout", "60s"], 40);
+fn files_with_a_quorum_travel_one_by_one() {
+    arrive_in_order(&[], &["--quorum", "1"], 40);
 }
 
 #[test]

@@ -83,7 +83,7 @@ impl<'a> OutcomeLedger<'a> {
 
     pub(super) fn record(&mut self, peer: usize, item: usize, outcome: &Outcome) {
         let mut own = ItemTally::default();
-        own.add(outcome);
+        own.add(&self.plan.items[item], outcome);
         let account = &mut self.accounts[peer];
         account.result.add(&own.result(&self.plan.items[item]));
         account.next_item = item + 1;
@@ -98,7 +98,7 @@ impl<'a> OutcomeLedger<'a> {
         {
             self.versions[item].add(file.bytes, digest);
         }
-        self.tallies[item].add(outcome);
+        self.tallies[item].add(&self.plan.items[item], outcome);
         while self.with_quorum < self.tallies.len() && self.has_quorum(self.with_quorum) {
             self.with_quorum += 1;
         }

@@ -28,7 +28,7 @@ pub(crate) struct ItemTally {
 }
 
 impl ItemTally {
-    pub(crate) fn add(&mut self, outcome: &Outcome) {
+    pub(crate) fn add(&mut self, item: &Item, outcome: &Outcome) {
         self.answers += 1;
         match (outcome.cause, &outcome.content) {
             (Some(Cause::Skipped), _) => self.skipped += 1,
@@ -41,7 +41,7 @@ impl ItemTally {
             }
             (None, Content::PlannedFile { .. } | Content::Unknown) => {}
         }
-        let is_equal = outcome.success && outcome.cause.is_none() && !outcome.has_changes();
+        let is_equal = outcome.success && outcome.cause.is_none() && !outcome.may_differ(item);
         self.unchanged += usize::from(outcome.dry_run && is_equal);
     }
 

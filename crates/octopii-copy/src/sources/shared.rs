@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use octopii_files::internal::{FetchError, FileNode, SharedFile, SharedKind};
 use octopii_rpc::{Code, Status};
-use octopii_ssh::internal::{Error, RemoteHost};
+use octopii_ssh::internal::{Error, ErrorKind, RemoteHost};
 use octopii_transfer::{decode_name, encode_name};
 use octopii_transport::Address;
 
@@ -107,7 +107,7 @@ impl<'a> SharedSources<'a> {
             for (at, found) in page {
                 let matches = all.get_mut(at).filter(|matches| matches.len() < MAX_MATCHES);
                 let too_many = || Status::new(Code::Internal, "the host has sent too many matches");
-                matches.ok_or_else(too_many)?.push(found);
+                matches.ok_or_else(too_many)?.push(blame(host, found));
             }
         }
         Ok(all)
@@ -188,6 +188,17 @@ impl SourceTree for SharedSources<'_> {
     async fn matches(&self, dirs: &[PathBuf], part: &Part<'_>) -> Vec<Result<Vec<Found>, Error>> {
         join_all(dirs.iter().map(|dir| self.matches_in(dir, part))).await
     }
+}
+
+/// Names the `host` in the error that it has reported, whose exit code is not trusted.
+fn blame(host: &RemoteHost, mut found: Found) -> Found {
+    if let FoundKind::Refused(error) | FoundKind::Unusable(error) | FoundKind::Missing(error) =
+        &mut found.kind
+    {
+        let kind = if error.kind() == ErrorKind::Usage { error.kind() } else { ErrorKind::Failed };
+        *error = Error::new(kind, format_args!("{}: {error}", host.target().login()));
+    }
+    found
 }
 
 fn describe(path: PathBuf, file: &SharedFile) -> Found {

@@ -50,7 +50,7 @@ impl FetchPlan {
         if let Some(error) = found.iter().find_map(Found::error)
             && (found.len() == 1 || self.needs_one)
         {
-            return Err(error.clone().from_host(&source.argument));
+            return Err(error.clone());
         }
         if self.needs_one && found.len() > 1 {
             return Err(Failure::failed(format!(
@@ -69,7 +69,7 @@ impl FetchPlan {
             if is_match && !self.needs_one {
                 land_inside(&mut item);
             }
-            item.kind = match self.kind_of(source, &mut item, found, peer).await {
+            item.kind = match self.kind_of(&mut item, found, peer).await {
                 Ok(kind) => kind,
                 Err(failure) if !is_match || self.needs_one => return Err(failure),
                 Err(failure) => ItemKind::Unusable(failure),
@@ -98,7 +98,6 @@ impl FetchPlan {
     /// Checks an item, and gives it its patterns.
     async fn kind_of(
         &self,
-        source: &FetchSource,
         item: &mut Item,
         found: Found,
         peer: &SharedSources<'_>,
@@ -108,7 +107,7 @@ impl FetchPlan {
             FoundKind::Directory(real) => (ItemKind::Directory, real.into()),
             FoundKind::Unknown => (ItemKind::Unknown, PathBuf::new()),
             FoundKind::Refused(error) | FoundKind::Unusable(error) | FoundKind::Missing(error) => {
-                return Err(error.from_host(&source.argument));
+                return Err(error);
             }
         };
         self.claim_name(item)?;

@@ -105,7 +105,7 @@ fn the_sources_of_a_host_need_one_login() {
     }
     let sources = ["web1:a", "web1:logs/*.log", "web1:logs/*.txt", "web1:dir", "web2:e"];
     let printed = objects(&scene.run(&[&["get", "--json"], &sources[..], &["in"]].concat()));
-    let results = printed.iter().filter(|line| line["event"] != "path");
+    let results = printed.iter().filter(|line| line["event"].is_null());
     assert_eq!(results.map(|line| line["peer"].as_str().unwrap()).collect::<Vec<_>>(), sources);
     assert_eq!(scene.names("in"), "a b.log c.txt dir e");
     assert_eq!([scene.logins("web1").len(), scene.logins("web2").len()], [1, 1]);
@@ -128,7 +128,7 @@ fn a_link_that_a_wildcard_matches_is_followed_like_a_typed_one() {
         ["a", "b", "[c]"].map(|name| scene.text(format!("in/{name}.log"))),
         ["linked", "own", "linked"]
     );
-    assert_eq!(scene.logins("web1").len(), 2);
+    assert_eq!(scene.logins("web1").len(), 1);
     symlink("target", scene.path("hosts/web1/current")).unwrap();
     assert_eq!(succeeded(&scene.run(&["get", "web1:cur*", "-"])), "linked");
 }

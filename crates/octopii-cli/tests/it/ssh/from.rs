@@ -134,7 +134,7 @@ fn the_source_host_expands_wildcards() {
     names.sort();
     assert_eq!(names, ["a.pt", "b.pt"]);
 
-    failed(&send(&scene, "runs/*.none web1:"), 1, "runs/*.none: No such file");
+    failed(&send(&scene, "runs/*.none web1:"), 1, "runs/*.none: nothing matches");
     scene.put(source("runs/2/a.pt"), "");
     failed(&send(&scene, "runs/*/a.pt web1:"), 1, "would both arrive as a.pt");
 }

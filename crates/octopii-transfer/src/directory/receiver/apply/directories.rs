@@ -164,7 +164,7 @@ impl DecisionApplier {
             self.dirs.pop().ok_or(TransferError::Protocol("more ends than directories"))?;
         dir.end_pruning(&root.base, end.is_incomplete, &mut self.extras)?;
         // It can be empty, so that nothing else shows the difference.
-        if dir.state == DirState::Imagined && root.only_compares() {
+        if matches!(dir.state, DirState::Fresh | DirState::Imagined) && root.only_compares() {
             page.corrected.push((end.number, root.within(&dir.path).to_owned()));
         }
         if matches!(dir.state, DirState::Refused | DirState::Imagined) {
