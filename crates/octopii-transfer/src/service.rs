@@ -370,6 +370,13 @@ impl Transfer {
         self.receiver().has_one_user.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
+    /// Notes that this node is fetching from `peer`, so that the directories of many fetches wait
+    /// for each other and share their syncs. Keep the result until the fetch has ended.
+    #[doc(hidden)]
+    pub fn expect_fetch(&self, peer: SocketAddr) -> impl Send + Sync + use<> {
+        self.service.trees.receivers[WorkClass::Fetch].sync_groups.expect_offer(peer)
+    }
+
     /// Removes the abandoned partial files that exceed the limits of the options.
     #[doc(hidden)]
     pub async fn sweep(&self) {

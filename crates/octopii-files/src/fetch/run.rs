@@ -204,6 +204,7 @@ impl Fetch {
             Requested::Digest(digest) => Some(Digest(*digest)),
         };
         let expected = self.node.receiver.expect(node_id, &self.to, &self.plan, history, digest);
+        let _expected_at_syncs = self.node.transfer.expect_fetch(peer);
         let mut request = PullRequest::new(expected.id, self.content.clone(), &self.plan);
         let resuming = self.node.claims().try_take(match &self.content {
             Requested::Path(path) => FetchClaim::Shared(node_id, path.into()),

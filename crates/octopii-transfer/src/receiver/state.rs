@@ -58,7 +58,7 @@ pub(crate) struct ReceiverState {
     /// Record of finished transfers for the next process, if there is a state directory.
     pub(crate) outcomes: Option<Arc<FinishedFile>>,
     slots: Arc<Semaphore>,
-    sync_groups: Arc<SyncGroups>,
+    pub(crate) sync_groups: Arc<SyncGroups>,
     pub(crate) early_acks: Arc<EarlyAcks>,
     /// Chunks that other receivers can fetch from this node.
     pub(crate) relay_store: Arc<RelayStore>,

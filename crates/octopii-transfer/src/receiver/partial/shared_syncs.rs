@@ -48,6 +48,8 @@ pub(crate) struct SyncGroups {
     groups: Mutex<Groups>,
     /// Signals a change in the number of transfers that a round waits for.
     changed: Condvar,
+    /// Placeholders for the offers that this node has asked for, with their senders.
+    requested: Mutex<Vec<(SocketAddr, Weak<SyncMember>)>>,
     /// By device.
     file_systems: Mutex<BTreeMap<u64, Weak<FileSystem>>>,
 }
@@ -127,12 +129,33 @@ impl SyncStage {
 }
 
 impl SyncGroups {
+    /// Makes the directories of `sender` wait for one more, until its next offer arrives or the
+    /// result is dropped. A sender prepares many requests at different speeds, so its first offers
+    /// would otherwise seem to be alone.
+    pub(crate) fn expect_offer(self: &Arc<Self>, sender: SocketAddr) -> Arc<SyncMember> {
+        let placeholder = self.new_member(sender, SyncStage::OpeningTree);
+        let mut requested = self.requested.lock();
+        requested.retain(|(_, placeholder)| placeholder.strong_count() > 0);
+        requested.push((sender, Arc::downgrade(&placeholder)));
+        placeholder
+    }
+
     /// Counts a transfer from its offer on.
     pub(crate) fn announce(
         self: &Arc<Self>,
         sender: SocketAddr,
         stage: SyncStage,
     ) -> Arc<SyncMember> {
+        let member = self.new_member(sender, stage);
+        let mut requested = self.requested.lock();
+        let mut of_sender = requested.extract_if(.., |(from, _)| *from == sender);
+        if let Some(placeholder) = of_sender.find_map(|(_, placeholder)| placeholder.upgrade()) {
+            placeholder.leave();
+        }
+        member
+    }
+
+    fn new_member(self: &Arc<Self>, sender: SocketAddr, stage: SyncStage) -> Arc<SyncMember> {
         self.add((sender, stage));
         Arc::new(SyncMember { all: Arc::clone(self), group: Mutex::new(Some((sender, stage))) })
     }

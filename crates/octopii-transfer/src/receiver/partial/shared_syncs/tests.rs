@@ -120,6 +120,20 @@ fn nobody_waits_for_a_transfer_that_has_left_or_is_at_another_stage() {
 }
 
 #[test]
+fn requested_offer_is_expected_until_it_arrives_or_its_fetch_ends() {
+    let all = Arc::<SyncGroups>::default();
+    let opening = || all.groups.lock()[&(SENDER, SyncStage::OpeningTree)].members;
+    let mut requests: Vec<_> = (0..4).map(|_| all.expect_offer(SENDER)).collect();
+    assert_eq!(opening(), 4);
+    let _directory = all.announce(SENDER, SyncStage::OpeningTree);
+    assert_eq!(opening(), 4);
+    let _file = all.announce(SENDER, SyncStage::File);
+    assert_eq!(opening(), 3);
+    requests.clear();
+    assert_eq!(opening(), 1);
+}
+
+#[test]
 fn stalled_transfers_are_given_ever_less_time() {
     let receiver = Receiver::new();
     let transfers = receiver.transfers(3);
