@@ -27,7 +27,6 @@ use super::login::authority::{SessionAuthority, node_id};
 use super::login::{LoginManager, SessionPlan};
 use super::machine::real::this_machine;
 use super::node::{self, NodeNetworkConfig, TemporaryNode};
-use super::peer_name::PeerName;
 use super::protocol::message::Request;
 use super::protocol::transport::Transport;
 use super::signals::StopSignal;
@@ -222,19 +221,8 @@ impl Session {
         &self.hosts
     }
 
-    /// Returns the hosts that the node has reached.
-    pub fn peers(&self) -> Vec<(PeerName, Address)> {
-        let peer = |host: &RemoteHost| Some((host.name(), host.addr()?.into()));
-        self.hosts.iter().filter_map(peer).collect()
-    }
-
-    /// Returns the host that the node knows under `addr`.
-    pub fn host_at(&self, addr: SocketAddr) -> Option<&RemoteHost> {
-        self.hosts.iter().find(|host| host.addr() == Some(addr))
-    }
-
     /// Returns the host, if the node has reached exactly one.
-    pub fn only_host(&self) -> Option<&RemoteHost> {
+    fn only_host(&self) -> Option<&RemoteHost> {
         let mut reached = self.hosts.iter().filter(|host| host.addr().is_some());
         let first = reached.next();
         if reached.next().is_none() { first } else { None }

@@ -192,24 +192,12 @@ impl Transfer {
 
     /// Receives a chunk from this process, under the policy of its purpose and within the limits of
     /// the service. The caller must have authenticated [`Offer::peer`]. A file is durable on
-    /// return.
+    /// return. With `must_be_new`, it refuses an existing name under every policy.
     ///
     /// Discards content that differs from the size in the offer, or from `digest`. If the future is
     /// dropped, the transfer continues until `content` ends.
     #[doc(hidden)]
     pub fn receive_local(
-        &self,
-        offer: Offer,
-        digest: Option<Digest>,
-        content: BoxStream<'static, Result<Bytes, Refusal>>,
-    ) -> BoxFuture<'_, Result<ReceivedChunk, Refusal>> {
-        self.receive_local_if(false, offer, digest, content)
-    }
-
-    /// Like [`receive_local`](Self::receive_local). With `must_be_new`, it refuses an existing name
-    /// under every policy.
-    #[doc(hidden)]
-    pub fn receive_local_if(
         &self,
         must_be_new: bool,
         offer: Offer,

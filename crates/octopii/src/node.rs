@@ -172,19 +172,6 @@ impl OctopiiNode {
         FileNode::new(self.parts.clone())
     }
 
-    /// Replaces the route that the settings have selected for bulk connections.
-    #[doc(hidden)]
-    pub fn set_bulk_route(&self, route: octopii_transport::internal::BulkRoute) {
-        self.parts.endpoint.set_bulk_route(route);
-    }
-
-    /// Lets each transfer wait for a bulk connection once it exceeds `offset` bytes, on any path.
-    /// For tests.
-    #[doc(hidden)]
-    pub fn force_bulk_from(&self, offset: u64) {
-        self.parts.endpoint.force_bulk_from(offset);
-    }
-
     /// Returns the service for transfers.
     #[doc(hidden)]
     pub fn transfer_service(&self) -> &octopii_transfer::Transfer {

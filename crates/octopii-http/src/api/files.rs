@@ -69,7 +69,7 @@ pub(super) async fn upload(
     }
     let must_be_new =
         matches!(EntityTags::of(&headers, &header::IF_NONE_MATCH)?, Some(EntityTags::Any));
-    let uploading = guest.upload_if(must_be_new, to_path(&name)?, size, digest, content);
+    let uploading = guest.upload(must_be_new, to_path(&name)?, size, digest, content);
     let received = uploading.await.map_err(|refusal| match refusal.code {
         FailureCode::Exists if must_be_new => ApiError::condition_failed(refusal.message),
         _ => refused(refusal),

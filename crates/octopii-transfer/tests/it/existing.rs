@@ -143,7 +143,7 @@ async fn repeated_upload_succeeds_if_the_first_one_ends_during_its_start() {
     };
 
     let content = futures_util::stream::iter([Ok("same".into())]);
-    node.transfer.receive_local(offer, None, Box::pin(content)).await.unwrap();
+    node.transfer.receive_local(false, offer, None, Box::pin(content)).await.unwrap();
     assert_eq!(names(&node.inbox()), ["f.txt"]);
 }
 

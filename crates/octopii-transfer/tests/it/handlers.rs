@@ -46,7 +46,7 @@ async fn upload(to: &Node, content: &'static str) -> Result<ReceivedChunk, Refus
         peer: *connection.peer(),
         remote_addr: to.addr(),
     };
-    to.transfer.receive_local(offer, None, stream::iter([Ok(content.into())]).boxed()).await
+    to.transfer.receive_local(false, offer, None, stream::iter([Ok(content.into())]).boxed()).await
 }
 
 fn refusal_of(error: &TransferError) -> &Refusal {

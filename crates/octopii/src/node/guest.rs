@@ -76,23 +76,10 @@ impl Guest {
     /// Offers a file to the policy of the inbox, and returns when it is durable. With a `size` or a
     /// `digest`, the node discards content that does not match. An error in `content` aborts the
     /// transfer, and leaves no file. If the inbox has this content under this name, the result is
-    /// the existing file.
+    /// the existing file. With `must_be_new`, it refuses an existing name under every policy.
     ///
     /// If the future is dropped, the transfer continues until `content` ends.
     pub async fn upload(
-        &self,
-        name: String,
-        size: Option<u64>,
-        digest: Option<Digest>,
-        content: impl Stream<Item = Result<Bytes, Refusal>> + Send + 'static,
-    ) -> Result<ReceivedChunk, Refusal> {
-        self.upload_if(false, name, size, digest, content).await
-    }
-
-    /// Like [`upload`](Self::upload). With `must_be_new`, it refuses an existing name under every
-    /// policy.
-    #[doc(hidden)]
-    pub async fn upload_if(
         &self,
         must_be_new: bool,
         name: String,
@@ -111,7 +98,7 @@ impl Guest {
         };
         self.node
             .transfer_service()
-            .receive_local_if(must_be_new, offer, digest, content.boxed())
+            .receive_local(must_be_new, offer, digest, content.boxed())
             .await
     }
 

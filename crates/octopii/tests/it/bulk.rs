@@ -32,8 +32,8 @@ fn send_and_fetch(change: impl Fn(&mut Config)) -> [u64; 2] {
             .receive(INBOX, InboxPolicy::new(path("inbox")))
             .share_path(SharedPath::new(path("inbox")));
         let second = second.start(&runtime).await.unwrap();
-        first.force_bulk_from(1 << 20);
-        second.force_bulk_from(1 << 20);
+        first.files().endpoint().force_bulk_from(1 << 20);
+        second.files().endpoint().force_bulk_from(1 << 20);
         first.transfer(path("file"), second.local_addr()).compress(None).await.unwrap();
         let fetched =
             first.fetch(second.local_addr(), "inbox", path("copy")).compress(None).await.unwrap();

@@ -172,7 +172,9 @@ fn endless_operations(
     }
     spawn!("upload of a guest", |node, _| {
         let guest = node.guest(1, false, to);
-        assert!(guest.upload("upload".to_owned(), None, None, stream::pending()).await.is_err());
+        assert!(
+            guest.upload(false, "upload".to_owned(), None, None, stream::pending()).await.is_err()
+        );
     });
     spawn!("transfer with retries", |node, home| {
         assert!(

@@ -268,8 +268,8 @@ impl Machines {
                 [sender.start(&runtime).await.unwrap(), receiver.start(&runtime).await.unwrap()];
             if let Some(detours) = &self.detours {
                 for node in &nodes {
-                    node.set_bulk_route(BulkRoute::Memory(detours.link.clone()));
-                    node.force_bulk_from(detours.from);
+                    node.files().set_bulk_route(BulkRoute::Memory(detours.link.clone()));
+                    node.files().endpoint().force_bulk_from(detours.from);
                 }
             }
             let result = work(&nodes).await;
