@@ -48,9 +48,8 @@ impl ExitCode {
     }
 }
 
-/// Why a run cannot begin or go on. A host sends it as a pair.
+/// Why a run cannot begin or go on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "(ExitCode, String)", into = "(ExitCode, String)")]
 pub(super) struct Error {
     pub(super) code: ExitCode,
     pub(super) message: String,
@@ -59,18 +58,6 @@ pub(super) struct Error {
 impl Error {
     pub(super) fn new(code: ExitCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
-    }
-}
-
-impl From<(ExitCode, String)> for Error {
-    fn from(pair: (ExitCode, String)) -> Self {
-        Self::new(pair.0, pair.1)
-    }
-}
-
-impl From<Error> for (ExitCode, String) {
-    fn from(error: Error) -> Self {
-        (error.code, error.message)
     }
 }
 

@@ -22,8 +22,7 @@ pub use crate::peer_name::PeerName;
 pub use crate::private_dir::private_dir;
 pub use crate::protocol::channel::{BoxedReader, BoxedWriter};
 pub use crate::protocol::message::{
-    CopiedLinks, LONGEST_OUTAGE, OTHER_VERSION_EXIT, REMOTE_OUTPUT, ReceivePermissions, SILENCE,
-    Task, WARNING,
+    LONGEST_OUTAGE, OTHER_VERSION_EXIT, REMOTE_OUTPUT, ReceivePermissions, SILENCE, Task, WARNING,
 };
 pub use crate::protocol::permits::{Permit, Permits, PortableExclude};
 pub use crate::protocol::streams::{read_value, write_value};

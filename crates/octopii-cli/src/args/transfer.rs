@@ -8,9 +8,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
+use octopii::internal::CopyLinks;
 use octopii::release::Batch;
 use octopii::transfer::Existing;
-use octopii_ssh::internal::{CopiedLinks, HostPath};
+use octopii_ssh::internal::HostPath;
 
 use super::http::HttpArgs;
 use super::patterns::{PatternArgs, SELECTION};
@@ -262,8 +263,13 @@ pub(crate) struct CopyLinkArgs {
 }
 
 impl CopyLinkArgs {
-    pub(crate) fn links(self) -> CopiedLinks {
-        CopiedLinks { copy_links: self.copy_links, copy_unsafe_links: self.copy_unsafe_links }
+    /// Returns the links that a sender follows.
+    pub(crate) fn links(self) -> CopyLinks {
+        match self {
+            Self { copy_links: true, .. } => CopyLinks::All,
+            Self { copy_unsafe_links: true, .. } => CopyLinks::Unsafe,
+            _ => CopyLinks::Off,
+        }
     }
 }
 

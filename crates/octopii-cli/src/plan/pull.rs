@@ -172,7 +172,7 @@ impl FetchSource {
         let flags = &args.transfer;
         let (argument, path, options) = match typed {
             TypedSource::Peers(peers, path) => {
-                forbid(flags.copied.links().selected().is_on(), SHARES_FOLLOW_NO_LINKS)?;
+                forbid(flags.copied.links().is_on(), SHARES_FOLLOW_NO_LINKS)?;
                 let path = path.as_deref().map(|path| decode_name(path).into());
                 (PeerName::node(&peers[0]), path, fetch_options(args, args.name.as_deref(), None))
             }

@@ -189,7 +189,7 @@ fn check_options(args: &SendArgs, items: &[Item], uses_ticket: bool) -> Result<(
 fn send_options(args: &SendArgs) -> TransferPlan {
     let mut options = options(&args.transfer, TransferPlan::push());
     options.set_name(args.name.clone()).set_force(args.force);
-    options.set_copy_links(args.transfer.copied.links().selected());
+    options.set_copy_links(args.transfer.copied.links());
     options.set_quorum(args.quorum.map(usize::from));
     options.set_source_id(args.source_id.clone());
     // Without an identity file, the command has a new node id each time.

@@ -137,7 +137,7 @@ pub enum Task {
         /// Whether the host also sends owners and other privileged metadata.
         archive: bool,
         /// The links that the host follows.
-        copied: CopiedLinks,
+        copied: CopyLinks,
     },
     /// Is one end of `octopii rsync`.
     Rsync,
@@ -162,27 +162,7 @@ pub struct ReceivePermissions {
 impl Task {
     /// Lets the command read the path without owners, and follows no links in it.
     pub fn plain_share() -> Self {
-        Self::Share { archive: false, copied: CopiedLinks::default() }
-    }
-}
-
-/// The options that replace symbolic links by their content.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub struct CopiedLinks {
-    /// Follows all links.
-    pub copy_links: bool,
-    /// Follows the links that are absolute or lead out of the directory.
-    pub copy_unsafe_links: bool,
-}
-
-impl CopiedLinks {
-    /// Returns the links that a sender follows.
-    pub fn selected(self) -> CopyLinks {
-        match self {
-            Self { copy_links: true, .. } => CopyLinks::All,
-            Self { copy_unsafe_links: true, .. } => CopyLinks::Unsafe,
-            _ => CopyLinks::Off,
-        }
+        Self::Share { archive: false, copied: CopyLinks::Off }
     }
 }
 

@@ -9,9 +9,6 @@ use std::path::PathBuf;
 use octopii_transfer::{Depth, Exclude};
 use serde::{Deserialize, Serialize};
 
-/// The depths of listed paths, at the positions of their numbers.
-const DEPTHS: [Depth; 3] = [Depth::Entry, Depth::Children, Depth::All];
-
 /// The job of a destination.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Permits {
@@ -59,16 +56,15 @@ impl Permit {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PortableExclude {
     patterns: String,
-    /// The listed paths, each with the number of its depth.
-    selected: Option<Vec<(OsString, usize)>>,
+    /// The listed paths, each with its depth.
+    selected: Option<Vec<(OsString, Depth)>>,
 }
 
 impl From<&Exclude> for PortableExclude {
     fn from(exclude: &Exclude) -> Self {
-        let number = |depth| DEPTHS.iter().position(|known| *known == depth).unwrap_or(0);
         let selected = exclude
             .selected()
-            .map(|paths| paths.map(|(path, depth)| (path.into(), number(depth))).collect());
+            .map(|paths| paths.map(|(path, depth)| (path.into(), depth)).collect());
         Self { patterns: exclude.as_text().to_owned(), selected }
     }
 }
@@ -78,10 +74,7 @@ impl From<PortableExclude> for Exclude {
         let mut exclude = Self::default();
         exclude.add(&portable.patterns);
         if let Some(paths) = portable.selected {
-            let depth = |number| DEPTHS.get(number).copied().unwrap_or(Depth::Entry);
-            let paths =
-                paths.into_iter().map(|(path, number)| (PathBuf::from(path), depth(number)));
-            exclude.select(paths);
+            exclude.select(paths.into_iter().map(|(path, depth)| (PathBuf::from(path), depth)));
         }
         exclude
     }
@@ -98,7 +91,7 @@ mod tests {
         exclude.search("*/");
         assert_eq!(Exclude::from(PortableExclude::from(&exclude)), exclude);
 
-        for listed in [&DEPTHS[..], &[]] {
+        for listed in [&[Depth::Entry, Depth::Children, Depth::All][..], &[]] {
             exclude.select(listed.iter().map(|depth| (format!("a/{depth:?}").into(), *depth)));
             assert_eq!(Exclude::from(PortableExclude::from(&exclude)), exclude);
         }

@@ -113,7 +113,7 @@ impl PreparedTask<'_> {
                 Ok(inbox::install(builder, &self.destination, *client, consent, limits))
             }
             Task::Share { archive, copied } => {
-                let share = shares::open(job, *client, archive, copied.selected());
+                let share = shares::open(job, *client, archive, copied);
                 let router = self.jobs.serve_sources(*client, self.request.links, self.executor);
                 Ok(builder.share_path(share).router(router))
             }
