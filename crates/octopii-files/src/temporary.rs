@@ -1,8 +1,8 @@
 //! Nodes that end with their command, on the user's machine or on an ssh host.
 
 use octopii_transfer::{
-    Destination, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, TransferOptions,
-    TreeDestination, TreeOffer, TreePolicy,
+    Destination, FailureCode, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
+    TransferOptions, TreeDestination, TreeOffer, TreePolicy,
 };
 
 use crate::node::FileNode;
@@ -31,12 +31,13 @@ pub fn transfer_options() -> TransferOptions {
     TransferOptions { state_dir, min_free_space: 0, ..TransferOptions::default() }
 }
 
-/// A policy that refuses every file or directory with this reason.
-pub struct RefusingPolicy(pub &'static str);
+/// A policy that refuses every file or directory with this code and reason.
+#[derive(Clone, Copy)]
+pub struct RefusingPolicy(pub FailureCode, pub &'static str);
 
 impl ReceivePolicy for RefusingPolicy {
     fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
-        Err(Refusal::rejected(self.0))
+        Err(Refusal::new(self.0, self.1))
     }
 
     fn received(&self, _: ReceivedChunk) {}
@@ -44,7 +45,7 @@ impl ReceivePolicy for RefusingPolicy {
 
 impl TreePolicy for RefusingPolicy {
     fn accept(&self, _: &TreeOffer) -> Result<TreeDestination, Refusal> {
-        Err(Refusal::rejected(self.0))
+        Err(Refusal::new(self.0, self.1))
     }
 
     fn received(&self, _: ReceivedTree) {}

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use octopii_files::internal::{
     FILES_AT_ONCE, FileNode, FileNodeBuilder, FileNodeOptions, RefusingPolicy, transfer_options,
 };
-use octopii_transfer::INBOX;
+use octopii_transfer::{FailureCode, INBOX};
 use octopii_transport::internal::Tunnels;
 use octopii_transport::{ConnectError, EndpointOptions, Executor, Identity, Limits, Transport};
 use tempfile::TempDir;
@@ -113,9 +113,8 @@ pub(super) async fn start(
     let builder = machine.node_builder(options).map_err(Error::failed)?;
     let builder = builder.tunnels(tunnels.clone());
     let builder = builder.defer_sweeps().resume_by_destination();
-    let builder = builder
-        .receive(INBOX, RefusingPolicy(NOT_REQUESTED))
-        .receive_trees(INBOX, RefusingPolicy(NOT_REQUESTED));
+    let refusing = RefusingPolicy(FailureCode::Rejected, NOT_REQUESTED);
+    let builder = builder.receive(INBOX, refusing).receive_trees(INBOX, refusing);
     let node = configure(builder)?.start(executor).await.map_err(Error::failed)?;
     Ok(TemporaryNode { node, state_dir })
 }

@@ -12,8 +12,8 @@ use std::sync::atomic::Ordering;
 use octopii::HttpSettings;
 use octopii::internal::{RefusingPolicy, create_dir_durable, sweep_after_success};
 use octopii::transfer::{
-    INBOX, InboxPolicy, Pairing, PairingError, ReceivePolicy, TicketUse, TreeInbox, TreePolicy,
-    display_path,
+    FailureCode, INBOX, InboxPolicy, Pairing, PairingError, ReceivePolicy, TicketUse, TreeInbox,
+    TreePolicy, display_path,
 };
 use octopii_ssh::internal::StopSignal;
 use serde_json::json;
@@ -163,7 +163,7 @@ impl RecvInbox {
         if let Some(stdout) = stdout {
             return (
                 bars.watch(Box::new(stdout.ending(is_node))),
-                bars.watch(Box::new(RefusingPolicy(NO_DIRECTORY))),
+                bars.watch(Box::new(RefusingPolicy(FailureCode::Rejected, NO_DIRECTORY))),
             );
         }
         // The callbacks run before the sender gets its acknowledgement. The channel blocks if

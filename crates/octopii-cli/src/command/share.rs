@@ -1,7 +1,7 @@
 //! `octopii share`.
 
 use octopii::internal::RefusingPolicy;
-use octopii::transfer::{INBOX, SharedPath};
+use octopii::transfer::{FailureCode, INBOX, SharedPath};
 use octopii::{HttpSettings, NodeBuilder};
 use octopii_ssh::internal::StopSignal;
 use serde_json::json;
@@ -21,9 +21,8 @@ pub(crate) async fn run(cx: &mut CommandContext, args: ShareArgs) -> Result<(), 
     let stop = StopSignal::listen()?;
     let builder = cx.listening_node(args.bind, identity, 0)?;
     // The default inbox is in a temporary directory, so an upload would be lost.
-    let builder = builder
-        .receive(INBOX, RefusingPolicy(NO_UPLOADS))
-        .receive_trees(INBOX, RefusingPolicy(NO_UPLOADS));
+    let refusing = RefusingPolicy(FailureCode::Rejected, NO_UPLOADS);
+    let builder = builder.receive(INBOX, refusing).receive_trees(INBOX, refusing);
     let shared = args
         .dirs
         .iter()

@@ -4,11 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use octopii_files::internal::FILES_AT_ONCE;
-use octopii_transfer::{
-    Destination, FailureCode, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
-    TransferOptions, TreeDestination, TreeOffer, TreePolicy,
-};
+use octopii_files::internal::{FILES_AT_ONCE, RefusingPolicy};
+use octopii_transfer::{FailureCode, TransferOptions};
 use octopii_transport::{Identity, Limits, NodeKey};
 use octopii_vfs::RealVfs;
 use tempfile::TempDir;
@@ -18,6 +15,13 @@ use super::{PairingError, PairingOptions, PairingSetup};
 use crate::data_dir::local_authority::user_key;
 use crate::node::inbox::INBOX;
 use crate::{Config, IdentitySource, OctopiiNode, OctopiiRuntime};
+
+/// Policy of the side that only sends.
+const REFUSE_ALL: RefusingPolicy = RefusingPolicy(
+    FailureCode::UnknownPurpose,
+    "the destination machine accepts no files: this ticket is only for downloading from that \
+     machine",
+);
 
 pub(super) async fn own_key(
     runtime: &OctopiiRuntime,
@@ -70,42 +74,7 @@ pub(super) fn start<'a>(
         if let Some(authority) = authority {
             builder = builder.admission(authority);
         }
-        Ok((
-            builder
-                .receive(INBOX, RefuseAll)
-                .receive_trees(INBOX, RefuseAll)
-                .start(runtime)
-                .await?,
-            dir,
-        ))
+        builder = builder.receive(INBOX, REFUSE_ALL).receive_trees(INBOX, REFUSE_ALL);
+        Ok((builder.start(runtime).await?, dir))
     })
-}
-
-/// Policy of the side that only sends.
-struct RefuseAll;
-
-impl RefuseAll {
-    fn refusal() -> Refusal {
-        Refusal::new(
-            FailureCode::UnknownPurpose,
-            "the destination machine accepts no files: this ticket is only for downloading from \
-             that machine",
-        )
-    }
-}
-
-impl ReceivePolicy for RefuseAll {
-    fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
-        Err(Self::refusal())
-    }
-
-    fn received(&self, _: ReceivedChunk) {}
-}
-
-impl TreePolicy for RefuseAll {
-    fn accept(&self, _: &TreeOffer) -> Result<TreeDestination, Refusal> {
-        Err(Self::refusal())
-    }
-
-    fn received(&self, _: ReceivedTree) {}
 }
