@@ -98,8 +98,6 @@ macro_rules! options {
         pub struct TransferPlan {
             $(pub(crate) $name: $type,)*
             pub(crate) existing: Option<Existing>,
-            pub(crate) missing_disks: MissingDisks,
-            pub(crate) copy_links: CopyLinks,
             pub(crate) on_progress: Option<ProgressFn>,
             pub(crate) on_entry: Option<OnEntry>,
             pub(crate) on_corrected: Option<OnPath>,
@@ -108,7 +106,6 @@ macro_rules! options {
             pub(crate) on_hashed: Option<OnHashed>,
             pub(crate) on_result: Option<OnResult>,
             pub(crate) on_arrived: Option<OnArrived>,
-            pub(crate) file_retries: Option<u32>,
             pub(crate) is_part_of_directory: bool,
             pub(crate) hash_cache: HashCache,
         }
@@ -119,9 +116,6 @@ macro_rules! options {
                 Self {
                     $($name: $default,)*
                     existing: None,
-                    missing_disks: MissingDisks::Listed,
-                    copy_links: CopyLinks::Off,
-                    file_retries: None,
                     is_part_of_directory: false,
                     hash_cache: HashCache::default(),
                     on_hashed: None,
@@ -290,6 +284,14 @@ options! {
     /// leaves an empty directory, and [`delete`](Self::delete) would remove everything. Default:
     /// any.
     @hidden device() set_device: Option<u64> = None;
+    /// How the sender of a directory recognizes a missing disk. Default: by `/etc/fstab`.
+    @hidden missing_disks(&) set_missing_disks: MissingDisks = MissingDisks::Listed;
+    /// The symbolic links inside a directory that are sent as their content. Only for a push: in a
+    /// fetch, the sharing node decides. Default: none.
+    @hidden copy_links() set_copy_links: CopyLinks = CopyLinks::Off;
+    /// Replaces [`retries`](Self::retries) for each large file of a directory, within one attempt
+    /// of the directory. Default: the same number.
+    @hidden file_retries() set_file_retries: Option<u32> = None;
 }
 
 impl TransferPlan {
@@ -322,27 +324,6 @@ impl TransferPlan {
     #[doc(hidden)]
     pub fn chosen_existing(&self) -> Option<Existing> {
         self.existing
-    }
-
-    /// Sets how the sender of a directory recognizes a missing disk.
-    #[doc(hidden)]
-    pub fn set_missing_disks(&mut self, missing_disks: MissingDisks) -> &mut Self {
-        self.missing_disks = missing_disks;
-        self
-    }
-
-    /// Returns the symbolic links inside a directory that are sent as their content. Only for a
-    /// push: in a fetch, the sharing node decides.
-    #[doc(hidden)]
-    pub fn copy_links(&self) -> CopyLinks {
-        self.copy_links
-    }
-
-    /// Sets [`copy_links`](Self::copy_links).
-    #[doc(hidden)]
-    pub fn set_copy_links(&mut self, links: CopyLinks) -> &mut Self {
-        self.copy_links = links;
-        self
     }
 
     /// Sets the callback for the progress of the transfer with each peer. It must return quickly.
@@ -405,14 +386,6 @@ impl TransferPlan {
     #[doc(hidden)]
     pub fn set_hash_cache(&mut self, cache: HashCache) -> &mut Self {
         self.hash_cache = cache;
-        self
-    }
-
-    /// Replaces [`retries`](Self::retries) for each large file of a directory, within one attempt
-    /// of the directory.
-    #[doc(hidden)]
-    pub fn set_file_retries(&mut self, retries: u32) -> &mut Self {
-        self.file_retries = Some(retries);
         self
     }
 

@@ -193,7 +193,7 @@ impl SendingEnd {
             .set_retries(self.retries)
             // In an outage, the receiver releases the partial file after 30 s, so that another run
             // could continue it.
-            .set_file_retries(RETRIES);
+            .set_file_retries(Some(RETRIES));
 
         // An empty list still creates a destination that ends with a slash. A mistyped source, or a
         // pull, does not.
