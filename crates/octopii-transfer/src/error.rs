@@ -380,60 +380,41 @@ pub enum FailureCode {
 }
 
 impl FailureCode {
-    const KNOWN: [FailureCode; 18] = [
-        Self::UnknownPurpose,
-        Self::Rejected,
-        Self::BadName,
-        Self::TooLarge,
-        Self::StorageFull,
-        Self::Busy,
-        Self::Protocol,
-        Self::DuplicateId,
-        Self::UnsupportedVersion,
-        Self::DigestMismatch,
-        Self::SizeMismatch,
-        Self::Io,
-        Self::Stalled,
-        Self::Cancelled,
-        Self::ShuttingDown,
-        Self::AckLevel,
-        Self::Exists,
-        Self::Skipped,
+    /// The codes with their numbers in the wire format.
+    const KNOWN: [(Self, u16); 18] = [
+        (Self::UnknownPurpose, 1),
+        (Self::Rejected, 2),
+        (Self::BadName, 3),
+        (Self::TooLarge, 4),
+        (Self::StorageFull, 5),
+        (Self::Busy, 6),
+        (Self::Protocol, 7),
+        (Self::DuplicateId, 8),
+        (Self::UnsupportedVersion, 9),
+        (Self::DigestMismatch, 10),
+        (Self::SizeMismatch, 11),
+        (Self::Io, 12),
+        (Self::Stalled, 13),
+        (Self::Cancelled, 14),
+        (Self::ShuttingDown, 15),
+        (Self::AckLevel, 16),
+        (Self::Exists, 17),
+        (Self::Skipped, 18),
     ];
 
     /// Returns the number in the wire format. `formats/transfer.md` lists the codes.
     #[doc(hidden)]
     pub fn to_u16(self) -> u16 {
         match self {
-            Self::UnknownPurpose => 1,
-            Self::Rejected => 2,
-            Self::BadName => 3,
-            Self::TooLarge => 4,
-            Self::StorageFull => 5,
-            Self::Busy => 6,
-            Self::Protocol => 7,
-            Self::DuplicateId => 8,
-            Self::UnsupportedVersion => 9,
-            Self::DigestMismatch => 10,
-            Self::SizeMismatch => 11,
-            Self::Io => 12,
-            Self::Stalled => 13,
-            Self::Cancelled => 14,
-            Self::ShuttingDown => 15,
-            Self::AckLevel => 16,
-            Self::Exists => 17,
-            Self::Skipped => 18,
             Self::Other(code) => code,
+            known => Self::KNOWN.iter().find(|it| it.0 == known).map_or(0, |it| it.1),
         }
     }
 
     /// Converts a number from the wire format.
     #[doc(hidden)]
     pub fn from_u16(code: u16) -> Self {
-        match code {
-            0 => Self::Other(0),
-            n => Self::KNOWN.get(n as usize - 1).copied().unwrap_or(Self::Other(n)),
-        }
+        Self::KNOWN.iter().find(|it| it.1 == code).map_or(Self::Other(code), |it| it.0)
     }
 }
 
@@ -512,7 +493,7 @@ mod tests {
 
     #[test]
     fn every_code_survives_the_wire() {
-        for (i, code) in FailureCode::KNOWN.into_iter().enumerate() {
+        for (i, (code, _)) in FailureCode::KNOWN.into_iter().enumerate() {
             assert_eq!(code.to_u16() as usize, i + 1, "{code:?} must stay at its place");
             assert_eq!(FailureCode::from_u16(code.to_u16()), code);
         }
