@@ -92,20 +92,6 @@ impl FileNodeBuilder {
         self
     }
 
-    /// Keeps all partial files until the command asks for a sweep, for a node that ends with its
-    /// command.
-    pub fn defer_sweeps(mut self) -> Self {
-        self.policies.insert(0, Box::new(Transfer::defer_sweeps));
-        self
-    }
-
-    /// Lets a transfer continue any partial file of its destination, for a node whose senders are
-    /// all the receiving user.
-    pub fn resume_by_destination(mut self) -> Self {
-        self.policies.insert(0, Box::new(Transfer::resume_by_destination));
-        self
-    }
-
     /// Sets the RPC handlers.
     pub fn router(mut self, router: Router) -> Self {
         self.router = router;
@@ -192,6 +178,12 @@ impl FileNodeBuilder {
             is_for_one_command: true,
         };
         let services = FileServices::start(&endpoint, options, &mut self.router, |transfer| {
+            // The node ends with its command, so it keeps all partial files until the command asks
+            // for a sweep.
+            transfer.defer_sweeps();
+            // All senders are the receiving user, so a transfer can continue any partial file of
+            // its destination.
+            transfer.resume_by_destination();
             self.policies.into_iter().for_each(|install| install(transfer));
         });
         let drain_timeout = self.server.drain_timeout;

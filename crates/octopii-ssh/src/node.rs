@@ -112,7 +112,6 @@ pub(super) async fn start(
     };
     let builder = machine.node_builder(options).map_err(Error::failed)?;
     let builder = builder.tunnels(tunnels.clone());
-    let builder = builder.defer_sweeps().resume_by_destination();
     let refusing = RefusingPolicy(FailureCode::Rejected, NOT_REQUESTED);
     let builder = builder.receive(INBOX, refusing).receive_trees(INBOX, refusing);
     let node = configure(builder)?.start(executor).await.map_err(Error::failed)?;
