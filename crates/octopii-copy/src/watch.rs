@@ -138,10 +138,10 @@ async fn watch_peers(job: CopyJob<'_>, peers: &[(PeerName, Address)]) -> Result<
     while let Some(event) = watch.next().await {
         match event {
             WatchEvent::Sent { peer, report, in_step } => {
-                news.copied(&label(&peer), *report, in_step)
+                news.copied(&label(&peer), *report, in_step);
             }
             WatchEvent::Interrupted { peer, error } => {
-                news.interrupted(&label(&peer), error.into())
+                news.interrupted(&label(&peer), error.into());
             }
             // For example, the system does not allow enough watches.
             WatchEvent::Unwatched { error } if !has_started => return Err(Error::failed(error)),

@@ -64,7 +64,7 @@ impl EventPrinter {
         let output = self.output;
         match event {
             Event::Outcome { peers, items, outcome, .. } => {
-                self.print_outcome(&outcome, peers, items)
+                self.print_outcome(&outcome, peers, items);
             }
             Event::Entry(change) => print_entry(output, &change),
             Event::Transfer { number, event } => self.show_progress(number, event),

@@ -58,7 +58,7 @@ impl EventPrinter {
             // Only the summary gives the reason.
             Cause::Unusable | Cause::NotTried => {}
             Cause::Skipped => {
-                self.output.serialized(format_args!("{subject}  skipped: {message}"), outcome)
+                self.output.serialized(format_args!("{subject}  skipped: {message}"), outcome);
             }
             // The error of the only peer is that of the command, and needs no other line.
             _ if peers == 1 && !self.output.is_json() => {}

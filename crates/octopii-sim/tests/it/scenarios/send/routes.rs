@@ -1,5 +1,4 @@
 //! Rule 10: the route of a copy changes nothing in its result.
-#![expect(clippy::disallowed_methods, reason = "the files of this scenario are real")]
 
 use std::collections::BTreeMap;
 use std::fs;
