@@ -70,6 +70,8 @@ pub(crate) struct Scheduler<'a> {
     pub(crate) others: Vec<Peer>,
     /// Gets each outcome as it is counted.
     pub(crate) on_counted: &'a dyn Fn(usize, &Outcome),
+    /// Gets it earlier, even if that of an item before it never comes.
+    pub(crate) on_recorded: &'a dyn Fn(usize, &Outcome),
     pub(crate) ledger: RefCell<OutcomeLedger<'a>>,
     grouper: DestinationGrouper<GroupMember>,
     locks: OwnLocks,
@@ -119,6 +121,7 @@ impl<'a> Scheduler<'a> {
             has_peer_alone: false,
             others: Vec::new(),
             on_counted: &|_, _| {},
+            on_recorded: &|_, _| {},
             ledger: RefCell::new(OutcomeLedger::new(job.plan, names)),
             grouper: DestinationGrouper::new(peers.len()),
             peers,
@@ -376,6 +379,7 @@ impl<'a> Scheduler<'a> {
         if self.is_stopping.get() && outcome.cause.is_some() {
             return;
         }
+        (self.on_recorded)(item, &outcome);
         self.uncounted.borrow_mut().insert((at, item), outcome);
         loop {
             let next = self.ledger.borrow().next_item(at);

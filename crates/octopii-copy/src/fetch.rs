@@ -144,8 +144,13 @@ impl<'a> FetchJob<'a> {
             (self.events)(Event::SourceFailed(error.clone()));
         }
 
-        let failed =
-            |path| ItemResult { path, stopped, error: Some(error.clone()), ..<_>::default() };
+        let failed = |path| ItemResult {
+            path,
+            peer: Some(name.clone()),
+            stopped,
+            error: Some(error.clone()),
+            ..<_>::default()
+        };
         // With a single group, the error is that of the command.
         let named = if self.groups.len() > 1 { &group.typed[..] } else { &group.typed[..0] };
         let mut items: Vec<_> = named.iter().cloned().map(failed).collect();

@@ -126,6 +126,10 @@ impl Item {
         matches!(self.kind, ItemKind::File)
     }
 
+    pub(crate) fn is_match(&self) -> bool {
+        self.landing.as_ref().is_some_and(|landing| landing.is_match)
+    }
+
     /// Returns what remains if the user stops the transfer of this item.
     pub(crate) fn advice_after_stop(&self) -> &'static str {
         let is_dry_run = self.options.dry_run();

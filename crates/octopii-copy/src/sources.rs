@@ -83,6 +83,21 @@ impl Found {
         Self { path: path.into(), kind, size: None, listed: None }
     }
 
+    /// Returns about the memory that the value takes.
+    pub(crate) fn bytes(&self) -> usize {
+        let details = match &self.kind {
+            FoundKind::Directory(real) => real.len(),
+            _ => self.error().map_or(0, |error| error.to_string().len()),
+        };
+        size_of::<Self>() + self.path.len() + details
+    }
+
+    /// Returns whether the path is a directory, also if that cannot be read.
+    pub fn is_directory(&self) -> bool {
+        matches!(self.kind, FoundKind::Directory(_))
+            || matches!(self.listed, Some((SharedKind::Directory, ..)))
+    }
+
     /// Returns why the path cannot be copied.
     pub fn error(&self) -> Option<&Error> {
         match &self.kind {

@@ -52,19 +52,24 @@ impl<'a> TicketSender<'a> {
     ) -> LocalBoxFuture<'b, ()> {
         Box::pin(async move {
             let items = &self.job.plan.items;
-            let on_counted = |at: usize, outcome: &Outcome| {
+            let is_good = |at: usize, outcome: &Outcome| {
                 let mut tally = ItemTally::default();
                 tally.add(&items[at], outcome);
-                if tally.result(&items[at]).error.is_some() {
-                    return record(Err(outcome.clone()));
+                tally.result(&items[at]).error.is_none()
+            };
+            let on_recorded = |at, outcome: &Outcome| {
+                if is_good(at, outcome) {
+                    self.remember(at, outcome);
                 }
-                self.remember(at, outcome);
-                record(Ok(outcome.clone()));
+            };
+            let on_counted = |at, outcome: &Outcome| {
+                record(if is_good(at, outcome) { Ok } else { Err }(outcome.clone()));
             };
             let name = PeerName::node(&addr.into());
             let mut scheduler =
                 Scheduler::new(self.job, vec![Peer::Node(name.clone(), addr.into())]);
             scheduler.on_counted = &on_counted;
+            scheduler.on_recorded = &on_recorded;
             scheduler.has_peer_alone = true;
             scheduler.rivals = if self.serves_many { MAX_MACHINES / 4 } else { 1 };
             scheduler.ledger.borrow_mut().skip_to(first);

@@ -61,7 +61,7 @@ pub(crate) struct SendArgs {
     pub(crate) nodes: Vec<Addresses>,
     /// When sending a file to several peers: succeed as soon as N of them have the file, and stop
     /// sending to the others. If you send the file again, the unfinished transfers resume
-    #[arg(long, value_name = "N", conflicts_with = "watch", help_heading = PEERS)]
+    #[arg(long, value_name = "N", conflicts_with_all = ["watch", "exit_code"], help_heading = PEERS)]
     pub(crate) quorum: Option<NonZeroUsize>,
     /// Send standard input as a file to one destination. The PATH argument is then the name that
     /// the file gets there. Prefer --exec: Octopii cannot tell whether the program that writes to a

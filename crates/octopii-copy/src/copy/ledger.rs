@@ -158,6 +158,7 @@ impl<'a> OutcomeLedger<'a> {
             let stopped = Error::new(ErrorKind::Stopped, item.advice_after_stop());
             self.results.push(ItemResult {
                 path: item.path.clone(),
+                peer: item.landing.as_ref().map(|landing| landing.argument.to_string()),
                 partial: tally.has_receiver(),
                 stopped: cause.is_none(),
                 error: Some(cause.cloned().unwrap_or(stopped)),

@@ -88,7 +88,8 @@ impl<'a, 'job> Lane<'a, 'job> {
 
     /// Copies the item at `next`, or as many from there on as can travel together.
     pub(super) async fn advance(&self, next: usize, peer: &Reached) {
-        let run = if self.must_go_alone.take() { next..next } else { self.run_from(next) };
+        let is_alone = self.must_go_alone.take() || self.at_once.get() == Some(&1);
+        let run = if is_alone { next..next } else { self.run_from(next) };
         if run.len() > 1 && self.at_once(peer).await > 1 {
             return self.copy_together(run, peer).await;
         }
@@ -126,8 +127,10 @@ impl<'a, 'job> Lane<'a, 'job> {
     /// Returns the items from `start` on that can travel together.
     fn run_from(&self, start: usize) -> Range<usize> {
         let items = &self.scheduler.job.plan.items;
-        // The first and the last item are alone, because they can mark the beginning and the end.
-        let rest = items.get(start..items.len() - 1).filter(|_| start > 0).unwrap_or_default();
+        // A file that the user has named first or last can mark the beginning or the end.
+        let is_mark = |item: &Item| !item.is_directory() && !item.is_match();
+        let end = items.len() - usize::from(items.last().is_some_and(is_mark));
+        let rest = items.get(start..end).filter(|_| start > 0 || !is_mark(&items[0]));
 
         let mut names = BTreeSet::new();
         let fits = |item: &&Item| {
@@ -136,13 +139,12 @@ impl<'a, 'job> Lane<'a, 'job> {
             let can_lose_its_name = name.contains(" (") && !self.replaces(&item.options);
             self.likes_company(item) && !can_lose_its_name && names.insert(name)
         };
-        start..start + rest.iter().take_while(fits).count()
+        start..start + rest.unwrap_or_default().iter().take_while(fits).count()
     }
 
     fn likes_company(&self, item: &Item) -> bool {
         let plan = self.scheduler.job.plan;
-        let is_match = item.landing.as_ref().is_some_and(|landing| landing.is_match);
-        let has_order = plan.items.len() <= IN_ORDER && !is_match;
+        let has_order = plan.items.len() <= IN_ORDER && !item.is_match();
         let is_small = item.size.is_some_and(|size| size < WORTH_A_CHAIN);
         // The line for an entry does not name its directory.
         let is_listed = item.is_directory() && plan.reporting.entries;

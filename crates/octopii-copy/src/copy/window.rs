@@ -12,8 +12,10 @@ use tokio::time::Instant;
 /// Time in which the content of the window should arrive.
 const TARGET_DURATION: Duration = Duration::from_secs(5);
 
-/// The first window, which a link of 1 Mbit/s carries in that time.
-const FIRST_BYTES: u64 = 512 << 10;
+/// The first window. On a slow link, it only delays the first results.
+const FIRST_BYTES: u64 = 8 << 20;
+/// The same with a time limit: what a link of 1 Mbit/s carries in [`TARGET_DURATION`].
+const CAUTIOUS_BYTES: u64 = 512 << 10;
 const MIN_BYTES: u64 = 32 << 10;
 const MAX_BYTES: u64 = 48 << 20;
 
@@ -60,7 +62,8 @@ impl Window {
             measured: Instant::now(),
             next_start: Instant::now(),
         };
-        window.resize(FIRST_BYTES, TARGET_DURATION);
+        let first = if options.timeout().is_some() { CAUTIOUS_BYTES } else { FIRST_BYTES };
+        window.resize(first, TARGET_DURATION);
         window
     }
 

@@ -34,6 +34,9 @@ pub struct ItemResult {
     /// The path at the source.
     #[serde(flatten, with = "fields::path")]
     pub path: PathBuf,
+    /// For `get`, the argument that has named the item.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<String>,
     /// Digest of the file, if it has arrived anywhere.
     pub sha256: Option<Digest>,
     /// Whether every receiver keeps what it has under this name.
@@ -127,8 +130,8 @@ impl Summary {
             return Ok(());
         }
         let message = format!(
-            "the copy differs from its source for {}: to update it, run the command with --perms \
-             in place of --dry-run and --exit-code",
+            "the copy differs from its source for {}: to repair it, copy again with --perms, and \
+             let the receiver replace existing files",
             names.join(", ")
         );
         Err(Error::new(ErrorKind::Differs, message))

@@ -73,6 +73,7 @@ impl ItemTally {
         let skipped = self.skipped == self.answers;
         let is_needed = self.good() > self.skipped + self.unchanged;
         ItemResult {
+            peer: item.landing.as_ref().map(|landing| landing.argument.to_string()),
             path: item.path.clone(),
             sha256: self.digest,
             skipped,

@@ -22,6 +22,9 @@ use crate::peer::Peer;
 /// Time limit for the search of an ssh host.
 const LONGEST_SEARCH: Duration = Duration::from_secs(600);
 
+/// Limit for the paths and messages in its answer, in bytes.
+const MAX_ANSWER: usize = 256 << 20;
+
 /// Answers questions about the files of one peer.
 pub struct SharedSources<'a> {
     node: &'a FileNode,
@@ -102,10 +105,12 @@ impl<'a> SharedSources<'a> {
         let mut pages = self.node.rpc().server_stream(addr, FIND, &request, LONGEST_SEARCH).await?;
 
         let mut all = vec![Vec::new(); typed.len()];
+        let mut room = MAX_ANSWER;
         while let Some(page) = pages.next().await {
             let page: FoundPage = page?;
             for (at, found) in page {
-                let matches = all.get_mut(at).filter(|matches| matches.len() < MAX_MATCHES);
+                room = room.saturating_sub(found.bytes());
+                let matches = all.get_mut(at).filter(|it| it.len() < MAX_MATCHES && room > 0);
                 let too_many = || Status::new(Code::Internal, "the host has sent too many matches");
                 matches.ok_or_else(too_many)?.push(blame(host, found));
             }
@@ -158,7 +163,9 @@ impl<'a> SharedSources<'a> {
 
     async fn matches_in(&self, dir: &Path, part: &Part<'_>) -> Result<Vec<Found>, Error> {
         let listed = self.list(dir, MAX_MATCHES + 1, |name| part.matches(name)).await;
-        let listed = listed.map_err(|error| Error::from(error).naming(&self.peer.name()))?;
+        let mut listed = listed.map_err(|error| Error::from(error).naming(&self.peer.name()))?;
+        // The shares themselves come in the order of their command.
+        listed.sort_by(|(name, _), (other, _)| name.cmp(other));
         let found = |(name, file): (OsString, SharedFile)| {
             let path = part.path_in(dir, &name);
             match file.kind {

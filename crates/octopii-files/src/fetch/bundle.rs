@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use octopii_macros::compile_once;
 use octopii_transfer::internal::rules::AcceptedNames;
-use octopii_transfer::{Digest, EntryOutcome, Existing, TransferPlan, decode_name};
+use octopii_transfer::{Digest, EntryOutcome, Exclude, Existing, TransferPlan, decode_name};
 use parking_lot::Mutex;
 
 use super::error::FetchError;
@@ -54,6 +54,7 @@ impl FileNode {
         if plan.existing() != Existing::Replace {
             plan.set_existing(Existing::Refuse);
         }
+        plan.set_exclude(Exclude::default());
         plan.set_delete(false).set_link_dest(Vec::new()).set_allow_changing(false);
         let own = Arc::clone(&files);
         plan.on_entry(Arc::new(move |_, name, outcome| own.settle(name.as_os_str(), outcome)));

@@ -85,11 +85,20 @@ impl EventPrinter {
         }
         let Some(failure) = outcome.failure().filter(|_| has_several) else { return };
         let name = Path::new(outcome.source.file_name().unwrap_or_default());
-        match cause {
-            Cause::NotTried => {}
-            Cause::Unreachable if !self.lost.lock().insert(failure.to_string()) => {}
-            Cause::Unreachable | Cause::Unusable => self.output.failure(&failure),
-            _ => self.output.failure(&Failure::at(name, failure)),
+        let mut failure = match cause {
+            Cause::NotTried => return,
+            Cause::Unreachable | Cause::Unusable => failure,
+            _ => Failure::at(name, failure),
+        };
+        // With --by-host, all hosts have the same paths.
+        let host = outcome.peer.split(':').next().unwrap_or_default();
+        if matches!(self.direction, Direction::Get { is_by_host: true, .. })
+            && !failure.to_string().contains(host)
+        {
+            failure = Failure::new(failure.kind(), format_args!("{}: {failure}", outcome.peer));
+        }
+        if cause != Cause::Unreachable || self.lost.lock().insert(failure.to_string()) {
+            self.output.failure(&failure);
         }
     }
 }

@@ -84,7 +84,7 @@ impl FetchPlan {
         let exclude = self.patterns.inside_remote(Path::new(""))?;
         found.retain(|found| {
             let name = Path::new(Path::new(&found.path).file_name().unwrap_or_default());
-            let is_directory = matches!(found.kind, FoundKind::Directory(_));
+            let is_directory = found.is_directory();
             matches!(found.kind, FoundKind::Missing(_)) || !exclude.matches(name, is_directory)
         });
         if !found.is_empty() {
@@ -111,15 +111,17 @@ impl FetchPlan {
             }
         };
         self.claim_name(item)?;
+        let path = &item.path;
+        // Also for a file, which can have become a directory by its turn.
+        let mut exclude = self.patterns.inside_remote(path)?;
         if matches!(kind, ItemKind::File) && self.list.is_none() {
+            item.options.set_exclude(exclude);
             return Ok(kind);
         }
 
-        let path = &item.path;
         let entries = async |below: &Path| peer.entries(&path.join(below)).await;
         self.patterns.check_whole_path(&real, path, TransferEnd::Source)?;
         self.patterns.check_readings(path, true, &entries).await?;
-        let mut exclude = self.patterns.inside_remote(path)?;
         if let Some(list) = &self.list {
             exclude.select(list.select_remote(path, &real, &entries).await);
         }
@@ -136,8 +138,8 @@ impl FetchPlan {
             return Ok(());
         }
         Err(Failure::failed(format!(
-            "{:?} has the same name as an earlier source: fetch it into another directory, or add \
-             --by-host for a directory for each host",
+            "{:?} has the same name as an earlier source: fetch it into another directory; \
+             --by-host gives each host its own",
             encode_name(&item.path)
         )))
     }

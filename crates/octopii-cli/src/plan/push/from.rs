@@ -118,7 +118,7 @@ impl RemoteSources {
         let is_alone = found.len() == 1;
         let (excluded, found): (Vec<_>, Vec<_>) = found.into_iter().partition(|found| {
             let is_file = matches!(found.kind, FoundKind::File);
-            let is_dir = matches!(found.kind, FoundKind::Directory(_));
+            let is_dir = found.is_directory();
             self.patterns.excludes_remote(
                 found.path.as_ref(),
                 PathKind { is_file, is_dir },

@@ -62,3 +62,9 @@ fn delete_stays_inside_the_copy_of_each_host() {
     let left = ["in", "in/web1", "in/web1/app"].map(|dir| scene.names(dir));
     assert_eq!(left, ["web1 web2 web3", "app mine", "access.log"]);
 }
+
+#[test]
+fn a_quiet_failure_names_its_host() {
+    let output = scene().line("get -q --by-host web1:log/*/*.log bare:log/*/*.log in");
+    assert!(stderr(&output).contains("bare:log/*/*.log: nothing matches"), "{output:?}");
+}

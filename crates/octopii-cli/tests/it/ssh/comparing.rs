@@ -1,6 +1,7 @@
 //! `--dry-run --exit-code` proves that copies are right.
 
 use super::*;
+use crate::free_addresses;
 
 /// Each route, with the directories of its source and of its copy.
 const ROUTES: [(&str, &str, &str); 3] = [
@@ -70,5 +71,28 @@ fn the_error_names_the_hosts_that_differ_and_a_failure_has_its_own_code() {
     assert!(!scene.path("hosts/web2/site").exists());
 
     assert_eq!(scene.line("send -n --exit-code site web2: unknown:").status.code(), Some(1));
-    assert_eq!(scene.line("send --exit-code site web2:").status.code(), Some(2));
+    for line in ["send --exit-code site web2:", "send -n --exit-code --quorum 1 site web1: web2:"] {
+        assert_eq!(scene.line(line).status.code(), Some(2));
+    }
+}
+
+#[test]
+fn a_peer_that_keeps_both_compares_the_name_itself() {
+    let scene = Scene::new(&[]);
+    let [inbox, share] = [0, 1].map(|_| free_addresses(1)[0].to_string());
+    let _receiver = scene.home.start(&["recv", "inbox", "--bind", &inbox]);
+    let _share = scene.home.start(&["share", "site", "--bind", &share]);
+    let send = format!("send site/index.html {inbox}");
+    let get = format!("get {share}:site/index.html in/");
+    for (line, copy) in [(send, "inbox/index.html"), (get, "in/index.html")] {
+        let check = || scene.line(&format!("{line} -n --exit-code")).status.code();
+        succeeded(&scene.line(&line));
+        assert_eq!(check(), Some(0), "{line}");
+        scene.set_mode(copy, 0o666);
+        assert_eq!(check(), Some(7), "{line}");
+
+        scene.put(copy, "wrong");
+        succeeded(&scene.line(&line));
+        assert_eq!(check(), Some(7), "{line}");
+    }
 }

@@ -61,3 +61,48 @@ fn a_source_host_fails_at_a_directory_that_it_cannot_search() {
         assert!(stderr(&output).contains("log/private"), "{output:?}");
     }
 }
+
+#[test]
+fn a_wildcard_matches_shares_in_any_order() {
+    let scene = with_linked_directory();
+    let address = free_addresses(1)[0].to_string();
+    let _share = scene.home.start(&["share", "site", "hosts/web1/disk", "--bind", &address]);
+    succeeded(&scene.line(&format!("get {address}:* in/")));
+    assert_eq!(scene.names("in"), "disk site");
+}
+
+#[test]
+fn a_pattern_excludes_a_match_that_cannot_be_read() {
+    let scene = Scene::new(&["web1", "web2"]);
+    scene.drop_privileges();
+    for path in ["file", "lost+found/file"] {
+        scene.put(format!("hosts/web1/data/{path}"), "");
+    }
+    scene.set_mode("hosts/web1/data/lost+found", 0o000);
+    let outputs = ["get web1:data/* in/", "send --from web1 data/* web2:"]
+        .map(|line| scene.line(&format!("{line} --exclude lost+found/")));
+    scene.set_mode("hosts/web1/data/lost+found", 0o700);
+    outputs.iter().for_each(|output| drop(succeeded(output)));
+}
+
+#[test]
+fn patterns_protect_a_source_that_becomes_a_directory() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/first", noise(3_000_000));
+    for path in ["hosts/web1/next", "in/next/own.env"] {
+        scene.put(path, "");
+    }
+    let line =
+        "get --limit-rate 1M --existing replace --delete --exclude *.env web1:first web1:next in";
+    let mut command = scene.command(&Vec::from_iter(line.split(' ')));
+    let fetcher = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+
+    eventually_blocking("the first file has begun", || scene.names("in") != "next");
+    fs::remove_file(scene.path("hosts/web1/next")).unwrap();
+    for name in ["page", "secret.env"] {
+        scene.put(format!("hosts/web1/next/{name}"), "");
+    }
+    let output = fetcher.wait_with_output().unwrap();
+    let names = scene.names("in/next");
+    assert!(names.contains("own.env") && !names.contains("secret"), "{names}: {output:?}");
+}

@@ -163,9 +163,10 @@ async fn admit(
     let is_restarted = !dry_run && trees.sessions.supersede(peer.node_id, id);
     let patience = if is_restarted { ENDING } else { LOCKED };
     let mut turn = None;
+    // A shared root makes its own syncs, so nobody must wait for it.
+    sync_member.take_if(|_| grant.terms.root.is_shared());
     // Custom rules serve one transfer at a time.
     if matches!(grant.terms.rules, RuleSet::Custom(_)) && grant.terms.root.is_shared() {
-        sync_member = None;
         let busy = |_| {
             Refusal::new(FailureCode::Busy, "an earlier attempt is still running; try again later")
         };

@@ -288,6 +288,10 @@ impl FileSystem {
 }
 
 impl SharedSync {
+    pub(crate) fn device(&self) -> u64 {
+        self.file_system.device
+    }
+
     /// Makes the earlier writes of the transfer durable, with those of others or else with its
     /// `own` sync. Blocks.
     pub(crate) fn sync(&self, own: impl FnOnce() -> io::Result<()>) -> io::Result<()> {

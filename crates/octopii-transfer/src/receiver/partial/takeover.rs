@@ -104,13 +104,17 @@ impl PartialFileFinder {
             return Err(io::Error::other("another user can have written it"));
         }
 
-        match self.vfs.rename_no_replace(&file, &name.file_in(own)) {
-            // Only one of the two files can be continued.
-            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
+        // Only one of two files can be continued.
+        let own_file = name.file_in(own);
+        if let Ok(rival) = self.vfs.metadata(&own_file) {
+            let _own_lock = name.lock_in(&*self.vfs, own)?;
+            if rival.len >= self.vfs.metadata(&file)?.len {
                 self.vfs.remove_file(&file)?;
-                self.vfs.remove_file(&journal)
+                return self.vfs.remove_file(&journal);
             }
-            moved => moved.and_then(|()| self.vfs.rename(&journal, &name.journal_in(own))),
+            self.vfs.remove_file(&own_file)?;
         }
+        self.vfs.rename_no_replace(&file, &own_file)?;
+        self.vfs.rename(&journal, &name.journal_in(own))
     }
 }

@@ -148,7 +148,8 @@ impl ExistingFile {
 
         let path = |n| dir.join(numbered(name, n));
         let mut numbers = BTreeSet::from([0]);
-        if existing == Existing::KeepBoth {
+        // A numbered copy does not make the file under the name itself right.
+        if existing == Existing::KeepBoth && !offered.only_compares {
             // A free name gets the file.
             vfs.metadata(&path(0)).ok()?;
             numbers.extend(latest_numbers.taken(&path(0), |n| vfs.metadata(&path(n)).is_ok()));

@@ -58,7 +58,11 @@ struct RecordDir {
     path: PathBuf,
     /// The directory two levels above, which all places of this kind share.
     top: PathBuf,
+    /// Whether only this user can write there. Elsewhere, a link can take the place of the file.
+    is_private: bool,
     member: Option<Arc<SyncMember>>,
+    /// The device of the received directory.
+    device: Option<u64>,
     /// Set before the first change, if the transfer can share its syncs here.
     shared: Option<SharedSync>,
     /// The record in the file, if that is known and has today's format.
@@ -78,11 +82,14 @@ impl OwnerRecordStore {
         name: &Path,
         member: Option<&Arc<SyncMember>>,
     ) -> Self {
+        let device = member.and_then(|_| base.attributes(Path::new("")).ok()).map(|it| it.id.0);
         let place = |top: PathBuf, below: PathBuf| RecordDir {
             vfs: Arc::clone(vfs),
             path: top.join(below),
+            is_private: top != base_path,
             top,
             member: member.cloned(),
+            device,
             shared: None,
             stored: None,
             is_durable: false,
@@ -277,7 +284,7 @@ impl RecordDir {
     /// Stores the record. After a crash, the place has the earlier record or this one.
     fn write(&mut self, owner: &OwnerRecord) -> io::Result<()> {
         // After an error, the content is unknown.
-        let stored = self.stored.take();
+        let stored = self.stored.take().filter(|_| self.is_private);
         let bytes = owner.encode();
         let written = if stored.is_some_and(|stored| stored.differs_only_in_progress(owner)) {
             // Any mixture of both records is valid.
@@ -358,7 +365,9 @@ impl RecordDir {
 
     fn join(&mut self) {
         if self.shared.is_none() {
-            self.shared = self.member.as_ref().and_then(|it| it.join(&*self.vfs, &self.top));
+            let joined = self.member.as_ref().and_then(|it| it.join(&*self.vfs, &self.top));
+            // The sync of another file system would wait for the data of unrelated programs.
+            self.shared = joined.filter(|shared| Some(shared.device()) == self.device);
         }
     }
 
