@@ -188,6 +188,18 @@ async fn second_partial_file_of_a_destination_is_removed() {
 }
 
 #[simulated]
+async fn longer_of_two_partial_files_is_continued() {
+    for path in [FILE, TOP] {
+        let scene = Scene::new();
+        let partial = scene.interrupt(FILE).await;
+        with_journal(&partial, &staged_by_0_1_6(&scene), fs::copy);
+        fs::File::options().write(true).open(partial).unwrap().set_len(1).unwrap();
+        assert_eq!(scene.send(path).await, RESUMED, "{path}");
+        assert!(!scene.has_partial_files(), "{path}");
+    }
+}
+
+#[simulated]
 async fn running_transfer_keeps_its_partial_file() {
     for (first, second) in [(FILE, TOP), (TOP, FILE)] {
         let scene = Scene::new();
