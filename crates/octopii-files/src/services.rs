@@ -6,7 +6,7 @@ use bytes::Bytes;
 use octopii_rpc::{Client, ClientOptions, Context, Router, StreamKind};
 use octopii_transfer::{Transfer, TransferOptions};
 use octopii_transport::internal::WorkClass;
-use octopii_transport::{Endpoint, Executor, Right};
+use octopii_transport::{Endpoint, Right};
 use octopii_vfs::Vfs;
 
 use crate::fetch::receiver::FetchReceiver;
@@ -32,7 +32,6 @@ pub struct FileServices {
     /// Sends and receives files and directories.
     pub transfer: Transfer,
     pub(crate) fetch_receiver: FetchReceiver,
-    pub(crate) fetch_executor: Executor,
     pub(crate) endpoint: Endpoint,
 }
 
@@ -93,7 +92,6 @@ impl FileServices {
             shares: serve::register(router, endpoint, &transfer, &vfs, options.shares, per_peer),
             rpc: if options.is_for_one_command { rpc.for_same_program() } else { rpc },
             transfer,
-            fetch_executor: endpoint.executor().for_class(WorkClass::Fetch),
             endpoint: endpoint.clone(),
         }
     }

@@ -18,7 +18,6 @@ pub use crate::receiver::write::protection::check_replaceable;
 pub use crate::reconnect::Reconnect;
 pub use crate::release_terms::{Batch, Content, check_name};
 pub use crate::sender::session::retry::Retry;
-pub use crate::service::source::is_directory;
 
 pub mod sentences {
     //! Lets a fetch carry refusals, failed entries and warnings as a directory does.

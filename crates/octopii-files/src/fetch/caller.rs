@@ -1,14 +1,28 @@
 //! The node that fetches.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
-use octopii_transfer::TransferError;
+use octopii_rpc::Client;
 use octopii_transfer::internal::Retry;
-use octopii_transport::{Address, ConnectError, Connection, Executor, NodeId};
+use octopii_transfer::{Transfer, TransferError};
+use octopii_transport::{Address, ConnectError, Connection, Endpoint, Executor, NodeId};
 
+use super::claims::FetchClaims;
 use super::receiver::FetchReceiver;
-use crate::node::FileNode;
 use crate::slots::RequestSlot;
+
+/// The parts of a node that a fetch uses.
+pub(crate) struct FetchingNode {
+    pub(crate) endpoint: Endpoint,
+    /// Has the threads for fetches.
+    pub(crate) executor: Executor,
+    pub(crate) rpc: Client,
+    pub(crate) transfer: Transfer,
+    pub(crate) receiver: FetchReceiver,
+    /// Keeps the node running.
+    pub(crate) _node: Arc<dyn Send + Sync>,
+}
 
 /// The right to run one fetch from a peer.
 pub(super) struct FetchTurn {
@@ -17,7 +31,7 @@ pub(super) struct FetchTurn {
     pub(super) slot: RequestSlot,
 }
 
-impl FileNode {
+impl FetchingNode {
     /// Connects to a peer that may still be starting. Dials again up to `retries` times.
     pub(super) async fn dial(
         &self,
@@ -26,7 +40,7 @@ impl FileNode {
     ) -> Result<Connection, ConnectError> {
         let mut failures = 0;
         loop {
-            let error = match self.endpoint().connect(address).await {
+            let error = match self.endpoint.connect(address).await {
                 Ok(connection) => return Ok(connection),
                 Err(error) => error,
             };
@@ -36,7 +50,7 @@ impl FileNode {
 
             failures += 1;
             tracing::info!(peer = %address, "connecting to the peer again: {error}");
-            self.executor().sleep(Retry::BACKOFF.jittered(failures)).await;
+            self.endpoint.executor().sleep(Retry::BACKOFF.jittered(failures)).await;
         }
     }
 
@@ -46,9 +60,9 @@ impl FileNode {
         address: &Address,
     ) -> Result<(SocketAddr, Connection), ConnectError> {
         if let Some(addr) = address.ip() {
-            self.transfer_service().restore_carrier(addr).await?;
+            self.transfer.restore_carrier(addr).await?;
         }
-        let connection = self.endpoint().connect(address).await?;
+        let connection = self.endpoint.connect(address).await?;
         Ok((address.ip().unwrap_or_else(|| connection.remote_addr()), connection))
     }
 
@@ -59,7 +73,7 @@ impl FileNode {
             let node_id = connection.peer().node_id;
             tokio::select! {
                 biased;
-                slot = self.fetch_receiver().turns.acquire(node_id) => {
+                slot = self.receiver.turns.acquire(node_id) => {
                     return Ok(FetchTurn { peer, node_id, slot });
                 }
                 // All waiting fetches share the next dial, so they leave a dead peer together.
@@ -68,13 +82,8 @@ impl FileNode {
         }
     }
 
-    /// Returns the executor that has the threads for fetches.
-    pub(super) fn fetch_executor(&self) -> &Executor {
-        &self.0.services().fetch_executor
-    }
-
-    /// Returns the receiver of what this node fetches.
-    pub(super) fn fetch_receiver(&self) -> &FetchReceiver {
-        &self.0.services().fetch_receiver
+    /// Returns what the running fetches of this node have claimed.
+    pub(super) fn claims(&self) -> &Arc<FetchClaims> {
+        &self.receiver.claims
     }
 }

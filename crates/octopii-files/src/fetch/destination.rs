@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_transfer::internal::{StoredFiles, is_directory};
+use octopii_transfer::internal::StoredFiles;
 use octopii_transfer::{Existing, Pipe, TransferPlan, decode_name};
 use octopii_vfs::{FileKind, Vfs};
 
@@ -91,6 +91,12 @@ impl CopyPlace {
     pub(super) fn needs_exact_name(&self, plan: &TransferPlan) -> bool {
         self.is_typed && plan.chosen_existing() != Some(Existing::KeepBoth)
     }
+}
+
+/// Returns whether `path` leads to a directory. Blocks.
+pub(super) fn is_directory(vfs: &dyn Vfs, path: &Path) -> bool {
+    let found = vfs.canonicalize(path).and_then(|path| vfs.metadata(&path));
+    found.is_ok_and(|found| found.kind == FileKind::Directory)
 }
 
 fn split(path: &Path) -> Option<(PathBuf, OsString)> {

@@ -7,9 +7,9 @@ use octopii_macros::compile_once;
 use octopii_rpc::Responses;
 use octopii_transport::{Address, ConnectError};
 
+use super::caller::FetchingNode;
 use super::error::FetchError;
 use super::message::{LIST, SharedFile};
-use crate::node::FileNode;
 
 /// Time limit for a whole list.
 const LONGEST: Duration = Duration::from_secs(600);
@@ -24,13 +24,13 @@ pub struct SharedFiles {
 
 impl SharedFiles {
     pub(crate) fn request(
-        node: FileNode,
+        node: FetchingNode,
         address: Result<Address, ConnectError>,
         path: String,
     ) -> BoxFuture<'static, Result<Self, FetchError>> {
         Box::pin(async move {
             let (peer, _) = node.connect(&address?).await?;
-            let pages = node.rpc().server_stream(peer, LIST, &path, LONGEST).await;
+            let pages = node.rpc.server_stream(peer, LIST, &path, LONGEST).await;
             let pages = pages.map_err(|status| FetchError::of_call(peer, status))?;
             Ok(Self { peer, pages, page: Vec::new().into_iter() })
         })

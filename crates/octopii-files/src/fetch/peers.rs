@@ -8,9 +8,8 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, Shared, select_all};
 use octopii_transport::{Address, ConnectError};
 
-use super::caller::FetchTurn;
+use super::caller::{FetchTurn, FetchingNode};
 use crate::methods::STATUS;
-use crate::node::FileNode;
 use crate::slots;
 
 /// Time for the next peer to answer, before the others are dialled too.
@@ -32,7 +31,7 @@ pub(super) struct ReadyPeer<'a> {
 type Candidate<'a> = (String, Result<ReadyPeer<'a>, ConnectError>);
 
 pub(super) struct CandidatePeers<'a> {
-    node: &'a FileNode,
+    node: &'a FetchingNode,
     waiting: VecDeque<Dial<'a>>,
     is_patient: bool,
 }
@@ -40,7 +39,7 @@ pub(super) struct CandidatePeers<'a> {
 impl<'a> CandidatePeers<'a> {
     /// Each peer is dialled again up to `retries` times, while the others are asked.
     pub(super) fn new(
-        node: &'a FileNode,
+        node: &'a FetchingNode,
         peers: &'a [Result<Address, ConnectError>],
         retries: u32,
     ) -> Self {
@@ -60,7 +59,7 @@ impl<'a> CandidatePeers<'a> {
         let mut turns =
             Vec::from_iter(dials.map(|dial| take_turn(self.node, dial.clone()).boxed()));
 
-        let waiting = self.node.fetch_executor().timeout(slots::TIMEOUT, &mut turns[preferred]);
+        let waiting = self.node.executor.timeout(slots::TIMEOUT, &mut turns[preferred]);
         let (candidate, position) = match waiting.await {
             Some(candidate) => (candidate, preferred),
             None => {
@@ -80,8 +79,7 @@ impl<'a> CandidatePeers<'a> {
     /// Returns the position of the next peer whose dial has ended.
     async fn next_to_answer(&mut self) -> Option<usize> {
         let first = self.waiting.front()?.clone();
-        if self.is_patient && self.node.fetch_executor().timeout(HEAD_START, first).await.is_some()
-        {
+        if self.is_patient && self.node.executor.timeout(HEAD_START, first).await.is_some() {
             return Some(0);
         }
         self.is_patient = false;
@@ -90,7 +88,7 @@ impl<'a> CandidatePeers<'a> {
     }
 }
 
-async fn take_turn<'a>(node: &FileNode, dial: Dial<'a>) -> Candidate<'a> {
+async fn take_turn<'a>(node: &FetchingNode, dial: Dial<'a>) -> Candidate<'a> {
     match dial.await {
         (name, Ok(address)) => {
             (name, Ok(ReadyPeer { address, turn: node.take_turn(address).await }))
@@ -100,7 +98,7 @@ async fn take_turn<'a>(node: &FileNode, dial: Dial<'a>) -> Candidate<'a> {
 }
 
 async fn reach<'a>(
-    node: &FileNode,
+    node: &FetchingNode,
     peer: &'a Result<Address, ConnectError>,
     retries: u32,
 ) -> DialledPeer<'a> {
@@ -112,7 +110,7 @@ async fn reach<'a>(
     if let Ok(connection) = &connected {
         // A connection outlives a killed peer. Only the time counts here: the fetch itself reports
         // what is wrong. The status does not wait for the calls of the application.
-        let _ = node.rpc().call_on(connection, STATUS, Bytes::new(), PROBE_TIMEOUT).await;
+        let _ = node.rpc.call_on(connection, STATUS, Bytes::new(), PROBE_TIMEOUT).await;
     }
     (address.to_string(), connected.map(|_| address))
 }

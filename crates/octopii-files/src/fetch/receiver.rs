@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii_transfer::internal::{BUNDLE, Precedence, check_replaceable, is_directory};
+use octopii_transfer::internal::{BUNDLE, Precedence, check_replaceable};
 use octopii_transfer::{
     Destination, Digest, EntryOutcome, Existing, FailureCode, Location, Offer, Pipe, ReceivePolicy,
     ReceivedChunk, ReceivedTree, Refusal, Transfer, TransferError, TransferId, TransferPlan,
@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::claims::FetchClaims;
-use super::destination::{CopyPlace, FetchDestination};
+use super::destination::{CopyPlace, FetchDestination, is_directory};
 use super::message::PURPOSE;
 use super::sharing::shares::OpenedShare;
 use crate::expected_transfers::{ExpectedTransferGuard, ExpectedTransfers};

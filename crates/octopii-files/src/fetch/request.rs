@@ -8,9 +8,9 @@ use std::time::Duration;
 use octopii_transfer::{Digest, Pipe, TransferPlan, TreeReport, decode_name};
 use octopii_transport::{Address, ConnectError};
 
+use super::caller::FetchingNode;
 use super::destination::FetchDestination;
 use super::message::Requested;
-use crate::node::FileNode;
 
 /// A fetch of shared content. It starts when it is awaited.
 ///
@@ -25,7 +25,7 @@ use crate::node::FileNode;
 /// [`delete`](Self::delete).
 #[must_use = "a fetch starts when it is awaited"]
 pub struct Fetch {
-    pub(super) node: FileNode,
+    pub(super) node: FetchingNode,
     /// Peers in the order in which they are asked.
     pub(super) peers: Vec<Result<Address, ConnectError>>,
     pub(super) content: Requested,
@@ -59,7 +59,7 @@ pub struct Fetched {
 
 impl Fetch {
     pub(crate) fn new(
-        node: FileNode,
+        node: FetchingNode,
         peers: Vec<Result<Address, ConnectError>>,
         content: Requested,
         destination: PathBuf,

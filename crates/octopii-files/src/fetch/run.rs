@@ -78,7 +78,7 @@ impl Fetch {
     }
 
     pub(super) fn executor(&self) -> &Executor {
-        self.node.fetch_executor()
+        &self.node.executor
     }
 
     /// Waits for earlier fetches to the same destination, which can make a transfer needless.
@@ -86,13 +86,12 @@ impl Fetch {
         if self.to.pipe.is_some() || self.to.bundle.is_some() || self.plan.dry_run() {
             return self.ask_all().await;
         }
-        let receiver = self.node.fetch_receiver().clone();
+        let receiver = self.node.receiver.clone();
         let to = self.to.clone();
         let plan = self.plan.clone();
         let path = self.executor().blocking(move || receiver.place(&to, &plan)).await.path();
         let destination = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
-        let _claim =
-            self.node.fetch_receiver().claims.take(FetchClaim::Destination(destination)).await;
+        let _claim = self.node.claims().take(FetchClaim::Destination(destination)).await;
 
         // With these options, a peer would also correct the metadata of an equal file.
         if self.plan.archive() || self.plan.existing() == Existing::Replace {
@@ -112,13 +111,13 @@ impl Fetch {
         let Requested::Digest(digest) = self.content else { return None };
         let digest = Digest(digest);
         let started = self.executor().now();
-        let receiver = self.node.fetch_receiver().clone();
+        let receiver = self.node.receiver.clone();
         let waiting = Arc::new(());
         let waiter = Arc::downgrade(&waiting);
         let hashing =
             move || Some((receiver.holds(&path, digest, &|| waiter.strong_count() > 0)?, path));
         let (bytes, path) = self.executor().blocking(hashing).await?;
-        let peer = self.node.endpoint().local_addr();
+        let peer = self.node.endpoint.local_addr();
         Some(Fetched {
             path,
             peer,
@@ -167,7 +166,7 @@ impl Fetch {
         patience: Option<Duration>,
     ) -> Result<Fetched, FetchError> {
         let history = Arc::default();
-        let mut retry = self.node.transfer_service().retry(self.plan.retries());
+        let mut retry = self.node.transfer.retry(self.plan.retries());
         let mut best = 0;
         loop {
             let mut reports = FetchResponses::default();
@@ -204,11 +203,10 @@ impl Fetch {
             Requested::Path(_) => None,
             Requested::Digest(digest) => Some(Digest(*digest)),
         };
-        let expected =
-            self.node.fetch_receiver().expect(node_id, &self.to, &self.plan, history, digest);
-        let _expected_at_syncs = self.node.transfer_service().expect_fetch(peer);
+        let expected = self.node.receiver.expect(node_id, &self.to, &self.plan, history, digest);
+        let _expected_at_syncs = self.node.transfer.expect_fetch(peer);
         let mut request = PullRequest::new(expected.id, self.content.clone(), &self.plan);
-        let resuming = self.node.fetch_receiver().claims.try_take(match &self.content {
+        let resuming = self.node.claims().try_take(match &self.content {
             Requested::Path(path) => FetchClaim::Shared(node_id, path.into()),
             Requested::Digest(digest) => FetchClaim::Digest(*digest),
         });
@@ -244,7 +242,7 @@ impl Fetch {
             tokio::select! {
                 biased;
                 () = pipe.released() => {}
-                () = self.node.endpoint().closed() => return Err(TransferError::ShuttingDown.into()),
+                () = self.node.endpoint.closed() => return Err(TransferError::ShuttingDown.into()),
             }
         }
         if reports.latest.phase != FetchPhase::Preparing {
@@ -296,7 +294,7 @@ impl Fetch {
         request: PullRequest,
         reports: &mut FetchResponses,
     ) -> Result<(), FetchError> {
-        let rpc = self.node.rpc();
+        let rpc = &self.node.rpc;
         let method = if self.plan.allow_changing() { PULL_CHANGING } else { PULL };
         let events = match &self.to.bundle {
             Some(files) => {

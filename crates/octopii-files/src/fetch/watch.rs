@@ -157,7 +157,7 @@ impl SyncDirection for PullSync {
             error => error.is_interruption(),
         };
         Err(match self.has_copy || can_pass {
-            _ if self.fetch.node.transfer_service().is_closed() => SyncFailure::Final(None),
+            _ if self.fetch.node.transfer.is_closed() => SyncFailure::Final(None),
             true => SyncFailure::Interrupted(Ok(FetchEvent::Interrupted { error })),
             false => SyncFailure::Final(Some(Err(error))),
         })
@@ -198,8 +198,7 @@ impl PullSync {
     async fn fetch(&mut self, due: &mut ChangedDirs) -> Result<Fetched, FetchError> {
         if self.call.is_none() {
             let (peer, _) = self.fetch.node.connect(&self.address).await?;
-            let call =
-                self.fetch.node.rpc().server_stream(peer, WATCH, &self.request, LONGEST).await;
+            let call = self.fetch.node.rpc.server_stream(peer, WATCH, &self.request, LONGEST).await;
             self.call = Some((peer, call.map_err(|status| FetchError::of_call(peer, status))?));
             // The first report shows that the peer watches the directory, so the fetch misses no
             // change.

@@ -4,11 +4,13 @@
 use std::path::PathBuf;
 
 use octopii_transfer::{Digest, Pipe};
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, ConnectError};
 use tokio::io::AsyncWrite;
 
 use super::options::{All, One, Transfer};
 use super::source::Source;
+use crate::fetch::caller::FetchingNode;
 use crate::fetch::error::FetchError;
 use crate::fetch::list::SharedFiles;
 use crate::fetch::message::Requested;
@@ -48,7 +50,7 @@ impl FileNode {
         destination: impl Into<PathBuf>,
     ) -> Fetch {
         let peers = vec![peer.try_into().map_err(Into::into)];
-        Fetch::new(self.clone(), peers, Requested::Path(path.into()), destination.into())
+        Fetch::new(self.caller(), peers, Requested::Path(path.into()), destination.into())
     }
 
     /// Fetches the file with this SHA-256 from the first peer that shares it.
@@ -62,7 +64,7 @@ impl FileNode {
         P: TryInto<Address, Error: Into<ConnectError>>,
     {
         let peers = peers.into_iter().map(|peer| peer.try_into().map_err(Into::into)).collect();
-        Fetch::new(self.clone(), peers, Requested::Digest(digest.0), destination.into())
+        Fetch::new(self.caller(), peers, Requested::Digest(digest.0), destination.into())
     }
 
     /// Fetches a shared file into a writer.
@@ -94,6 +96,17 @@ impl FileNode {
         peer: impl TryInto<Address, Error: Into<ConnectError>>,
         path: impl Into<String>,
     ) -> Result<SharedFiles, FetchError> {
-        SharedFiles::request(self.clone(), peer.try_into().map_err(Into::into), path.into()).await
+        SharedFiles::request(self.caller(), peer.try_into().map_err(Into::into), path.into()).await
+    }
+
+    fn caller(&self) -> FetchingNode {
+        FetchingNode {
+            endpoint: self.endpoint().clone(),
+            executor: self.executor().for_class(WorkClass::Fetch),
+            rpc: self.rpc().clone(),
+            transfer: self.transfer_service().clone(),
+            receiver: self.0.services().fetch_receiver.clone(),
+            _node: self.0.clone(),
+        }
     }
 }

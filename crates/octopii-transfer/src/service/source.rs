@@ -114,7 +114,7 @@ impl Source {
 
 /// Returns whether the path leads to a directory. The transfer reports the error of a path that
 /// cannot be read. Blocks.
-pub fn is_directory(vfs: &dyn Vfs, path: &Path) -> bool {
+pub(crate) fn is_directory(vfs: &dyn Vfs, path: &Path) -> bool {
     let found = vfs.canonicalize(path).and_then(|target| vfs.metadata(&target));
     found.is_ok_and(|found| found.kind == FileKind::Directory)
 }
