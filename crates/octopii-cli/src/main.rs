@@ -27,7 +27,6 @@ use std::process::ExitCode;
 use futures_util::future::LocalBoxFuture;
 use octopii::OctopiiRuntime;
 use octopii::internal::{Misspelling, find_misspelt_variable};
-use octopii::transfer::Existing;
 use octopii_ssh::internal::{answer_if_askpass, enforce_signals, survive_file_size_limit};
 
 use crate::args::{Args, Command, GetArgs, SendArgs, with_suggestion};
@@ -213,9 +212,7 @@ fn dispatch(cx: &mut CommandContext, command: Command) -> LocalBoxFuture<'_, Res
             }),
         },
         Command::Recv(args) => Box::pin(recv::run(cx, args)),
-        Command::Get(mut args) => Box::pin(async move {
-            // A check compares the copy under its own name, wherever that has come from.
-            args.existing = args.existing.or(args.transfer.exit_code.then_some(Existing::Replace));
+        Command::Get(args) => Box::pin(async move {
             get::run(cx, FetchPlan::new(&args, output).map_err(with_suggestion)?).await
         }),
         Command::Share(args) => Box::pin(share::run(cx, args)),

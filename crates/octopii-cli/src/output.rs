@@ -6,6 +6,7 @@ mod path_line;
 pub(crate) mod progress;
 mod screen;
 pub(crate) mod ssh;
+pub(crate) mod surprises;
 pub(crate) mod warnings;
 
 use std::ffi::OsStr;

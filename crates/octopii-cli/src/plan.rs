@@ -13,7 +13,6 @@ pub(crate) mod mistakes;
 mod patterns;
 mod pull;
 mod push;
-pub(crate) mod surprises;
 #[cfg(test)]
 mod tests;
 pub(crate) mod to_all;

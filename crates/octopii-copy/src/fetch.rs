@@ -67,28 +67,35 @@ impl<'a> FetchJob<'a> {
         Box::pin(async move {
             let stop = stop.0.shared();
             let fetch = |at| self.fetch_group(at, planner, StopSignal(stop.clone().boxed()));
-            let mut summary = Summary::default();
+            let mut parts = Vec::new();
             if self.is_by_host {
-                let all = join_all((0..self.groups.len()).map(fetch)).await;
-                all.into_iter().for_each(|part| summary.append(part));
+                parts = join_all((0..self.groups.len()).map(fetch)).await;
             } else {
                 for at in 0..self.groups.len() {
-                    summary.append(fetch(at).await);
+                    parts.push(fetch(at).await);
                 }
             }
 
+            let mut summary = Summary::default();
+            for (group, part) in self.groups.iter().zip(&parts) {
+                summary.append(part.clone().unwrap_or_else(|error| group.summary_after(&error)));
+            }
             (self.events)(Event::Summary(summary.clone()));
+            if let [Err(only)] = &parts[..] {
+                return Err(only.clone());
+            }
             summary.check("sources failed")?;
             summary.check_differences(self.reporting)
         })
     }
 
+    /// Fails if the group has failed as a whole.
     async fn fetch_group(
         &self,
         at: usize,
         planner: &impl FetchPlanner,
         mut stop: StopSignal,
-    ) -> Summary {
+    ) -> Result<Summary, Error> {
         let group = &self.groups[at];
         let planning = async {
             let sources = SharedSources::open(&group.node, &group.peer).await?;
@@ -101,7 +108,7 @@ impl<'a> FetchJob<'a> {
             Ok(plan) => self.fetch_items(group, &plan, &mut stop).await,
             Err(error) => Err(error),
         };
-        fetched.unwrap_or_else(|error| self.fail(group, &error))
+        fetched.inspect_err(|error| self.report_failure(group, error))
     }
 
     async fn fetch_items(
@@ -131,34 +138,38 @@ impl<'a> FetchJob<'a> {
         summary
     }
 
-    /// Returns the summary of a group that has failed as a whole.
-    fn fail(&self, group: &SourceGroup, error: &Error) -> Summary {
-        let stopped = error.kind() == ErrorKind::Stopped;
-        let reached = group.peer.is_reached();
+    /// The failure of the only group is that of the command.
+    fn report_failure(&self, group: &SourceGroup, error: &Error) {
         // A session with several hosts reports each failed login.
-        let name = group.peer.name().to_string();
-        let is_other_host =
-            |other: &SourceGroup| other.peer.is_host() && other.peer.name().as_str() != name;
-        let is_reported = !reached && self.groups.iter().any(is_other_host);
-        if self.groups.len() > 1 && !stopped && !is_reported {
+        let name = group.peer.name();
+        let is_other_host = |other: &SourceGroup| {
+            other.peer.is_host() && other.peer.name().as_str() != name.as_str()
+        };
+        let is_reported = !group.peer.is_reached() && self.groups.iter().any(is_other_host);
+        if self.groups.len() > 1 && error.kind() != ErrorKind::Stopped && !is_reported {
             (self.events)(Event::SourceFailed(error.clone()));
         }
+    }
+}
 
+impl SourceGroup {
+    /// Returns the results if all sources have this `error`.
+    fn summary_after(&self, error: &Error) -> Summary {
+        let peer = self.peer.name().to_string();
         let failed = |path| ItemResult {
             path,
-            peer: Some(name.clone()),
-            stopped,
+            peer: Some(peer.clone()),
+            stopped: error.kind() == ErrorKind::Stopped,
             error: Some(error.clone()),
-            ..<_>::default()
+            ..ItemResult::default()
         };
-        // With a single group, the error is that of the command.
-        let named = if self.groups.len() > 1 { &group.typed[..] } else { &group.typed[..0] };
-        let mut items: Vec<_> = named.iter().cloned().map(failed).collect();
+        let mut items: Vec<_> = self.typed.iter().cloned().map(failed).collect();
         if items.is_empty() {
             items.push(failed(PathBuf::new()));
         }
-        let result =
-            PeerResult { peer: name, reached, failed: items.len(), ..PeerResult::default() };
+
+        let reached = self.peer.is_reached();
+        let result = PeerResult { peer, reached, failed: items.len(), ..PeerResult::default() };
         Summary { paths: items.len(), items, by_peer: vec![result], ..Summary::default() }
     }
 }

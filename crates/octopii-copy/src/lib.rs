@@ -23,6 +23,7 @@ mod pull;
 mod push;
 mod release;
 mod report;
+mod send;
 mod source_host;
 mod sources;
 mod ticket;

@@ -215,7 +215,8 @@ impl Outcome {
             Content::Directory(report) => {
                 // An ordinary dry run does not tell an empty copy from a missing one.
                 let may_be_missing = report.unchanged == 0 && !item.options.only_compares();
-                report.stored > 0 || report.removed > 0 || may_be_missing
+                let is_beside = item.options.only_compares() && item.is_numbered(&report.name);
+                report.stored > 0 || report.removed > 0 || may_be_missing || is_beside
             }
             Content::Unknown => self.cause == Some(Cause::Skipped),
         };

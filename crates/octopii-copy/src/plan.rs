@@ -1,11 +1,11 @@
 //! What a job copies.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use octopii_ssh::internal::{Error, PeerName};
 use octopii_transfer::internal::Batch;
-use octopii_transfer::{Digest, TransferPlan};
+use octopii_transfer::{Digest, TransferPlan, encode_name};
 use serde::{Deserialize, Serialize};
 
 /// The sources of a job, and what happens with them.
@@ -124,6 +124,13 @@ impl Item {
 
     pub(crate) fn is_file(&self) -> bool {
         matches!(self.kind, ItemKind::File)
+    }
+
+    /// Returns whether a `copy` has a name such as `site (1)`, because another entry has its own.
+    pub(crate) fn is_numbered(&self, copy: &Path) -> bool {
+        let own = self.options.name().clone();
+        let own = own.unwrap_or_else(|| encode_name(self.path.file_name().unwrap_or_default()));
+        encode_name(copy).strip_prefix(&own).is_some_and(|suffix| suffix.starts_with(" ("))
     }
 
     pub(crate) fn is_match(&self) -> bool {

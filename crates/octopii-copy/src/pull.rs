@@ -61,7 +61,8 @@ pub(crate) async fn bundle(
         TransferReporter::begin(job, &source, &named, TransferKind::Bundle, &mut options);
 
     let paths = items.iter().map(|item| encode_name(&item.path)).collect();
-    let (whole, mut files) = job.node.fetch_bundle(peer.1, paths, dir, options).await?;
+    let (whole, mut files) =
+        job.node.fetch(peer.1, "", dir).plan(options).dial_once().bundle(paths).await?;
     reporter.end(peer.1, Some(whole.bytes));
     for warning in whole.tree.iter().flat_map(|report| &report.warnings) {
         job.emit(Event::Warning(format!("{}  {warning}", named[0].0)));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use octopii_files::internal::Source;
 use octopii_ssh::internal::Error;
 use octopii_transfer::internal::Bundle;
-use octopii_transfer::{Receipt, TransferError, TransferPlan};
+use octopii_transfer::{ChunkSource, Receipt, TransferError, TransferPlan};
 use tokio::sync::mpsc;
 
 use crate::event::{Event, TransferKind};
@@ -73,6 +73,8 @@ async fn transfer(
 ) -> Result<(), Error> {
     let source = match &item.kind {
         ItemKind::Stream(stream) => stream.open()?,
+        // It has no patterns, so it must not be sent if it has become a directory.
+        ItemKind::File => ChunkSource::File(item.path.clone()).into(),
         _ => Source::from(&item.path),
     };
     let transfer = job.node.transfer_to_all(source, peers.iter().map(|peer| peer.1));

@@ -72,7 +72,7 @@ pub(crate) struct GetArgs {
     pub(crate) existing: Option<Existing>,
     /// Fetch from all hosts at the same time, each into a directory with its name, such as
     /// DEST/web1. A host that fails does not stop the others
-    #[arg(long, conflicts_with_all = ["sha256", "watch"])]
+    #[arg(long, conflicts_with_all = ["sha256", "watch"], help_heading = "Several hosts")]
     pub(crate) by_host: bool,
     /// Store the copy as DEST/NAME
     #[arg(long = "as", value_name = "NAME")]

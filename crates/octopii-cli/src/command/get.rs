@@ -8,7 +8,8 @@ use crate::context::CommandContext;
 use crate::delivery::Delivery;
 use crate::delivery::printer::{Direction, EventPrinter};
 use crate::exit::Failure;
-use crate::plan::{FetchGroup, FetchPlan, surprises};
+use crate::output::surprises;
+use crate::plan::{FetchGroup, FetchPlan};
 
 pub(crate) async fn run(cx: &mut CommandContext, plan: FetchPlan) -> Result<(), Failure> {
     surprises::warn_of_idle_events(cx.output);

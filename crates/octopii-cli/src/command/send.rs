@@ -15,7 +15,8 @@ use crate::delivery::printer::{Direction, EventPrinter, release};
 use crate::delivery::{Delivery, Route};
 use crate::exit::Failure;
 use crate::output::Output;
-use crate::plan::{SendPlan, surprises, to_all};
+use crate::output::surprises;
+use crate::plan::{SendPlan, to_all};
 use crate::ticket;
 
 pub(crate) async fn run(cx: &mut CommandContext, mut plan: SendPlan) -> Result<(), Failure> {

@@ -318,6 +318,8 @@ fn check_destination(args: &GetArgs, destination: &Path) -> Result<(), Failure> 
 /// route, if that differs from the default of the library.
 fn fetch_options(args: &GetArgs, name: Option<&OsStr>, existing: Option<Existing>) -> TransferPlan {
     let mut options = options(&args.transfer, TransferPlan::fetch());
+    // A check compares the copy under its own name.
+    let existing = existing.or(args.transfer.exit_code.then_some(Existing::Replace));
     if let Some(existing) = args.existing.or(existing) {
         options.set_existing(existing);
     }

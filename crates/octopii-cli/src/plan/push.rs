@@ -19,11 +19,11 @@ use self::items::local_items;
 use self::operands::SendOperands;
 use super::mistakes::check_is_not_remote;
 use super::patterns::FilterPatterns;
-use super::surprises::{warn_of_idle, warn_of_single_file};
 use super::{LISTENS_ON_TCP, check_transport, options, pairing_plan, reporting, to_peers};
 use crate::args::{Ack, SendArgs};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
+use crate::output::surprises::{warn_of_idle, warn_of_single_file};
 use crate::output::{CommandLine, Output};
 use crate::ticket;
 

@@ -26,7 +26,12 @@ impl SourceFixture {
 
     fn parse(&self, command: &str, line: &str) -> Command {
         let dir = format!("{}/", self.0.path().display());
-        let words = line.split_whitespace().map(|word| word.replace('@', &dir));
+        // In a host, `@` follows a user.
+        let expand = |word: &str| match word.split_once('@') {
+            Some(("ann" | "bob", _)) => word.to_owned(),
+            _ => word.replace('@', &dir),
+        };
+        let words = line.split_whitespace().map(expand);
         Args::try_parse_from(["octopii".to_owned(), command.to_owned()].into_iter().chain(words))
             .unwrap()
             .command

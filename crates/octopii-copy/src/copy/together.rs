@@ -88,7 +88,9 @@ impl<'a, 'job> Lane<'a, 'job> {
 
     /// Copies the item at `next`, or as many from there on as can travel together.
     pub(super) async fn advance(&self, next: usize, peer: &Reached) {
-        let is_alone = self.must_go_alone.take() || self.at_once.get() == Some(&1);
+        // Only a transfer waits for a node that starts late.
+        let connects = next == 0 && self.must_ask();
+        let is_alone = self.must_go_alone.take() || connects || self.at_once.get() == Some(&1);
         let run = if is_alone { next..next } else { self.run_from(next) };
         if run.len() > 1 && self.at_once(peer).await > 1 {
             return self.copy_together(run, peer).await;
@@ -108,6 +110,12 @@ impl<'a, 'job> Lane<'a, 'job> {
         }
     }
 
+    /// A receiving node can count its files, and must then get them one by one.
+    fn must_ask(&self) -> bool {
+        let Scheduler { job, peers, .. } = self.scheduler;
+        !peers[self.at].is_host() && job.plan.items[0].landing.is_none()
+    }
+
     async fn at_once(&self, (_, addr): &Reached) -> usize {
         let Scheduler { job, peers, rivals, .. } = self.scheduler;
         let share = (3 * FILES_AT_ONCE / 2 / rivals).clamp(4, 3 * FILES_AT_ONCE / 4);
@@ -115,8 +123,7 @@ impl<'a, 'job> Lane<'a, 'job> {
             if peers[self.at].is_host() {
                 return share;
             }
-            // A receiver that counts its files must get them one by one.
-            if job.plan.items[0].landing.is_none() && !job.node.takes_any_order(*addr).await {
+            if self.must_ask() && !job.node.takes_any_order(*addr).await {
                 return 1;
             }
             if self.scheduler.has_peer_alone { share } else { share.min(WITH_NODE) }

@@ -5,18 +5,16 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use octopii_macros::compile_once;
 use octopii_transfer::internal::rules::AcceptedNames;
-use octopii_transfer::{Digest, EntryOutcome, Exclude, Existing, TransferPlan, decode_name};
+use octopii_transfer::{Digest, EntryOutcome, Exclude, Existing, decode_name};
 use parking_lot::Mutex;
 
 use super::error::FetchError;
-use super::request::Fetched;
-use crate::node::FileNode;
+use super::request::{Fetch, Fetched};
 
 /// Method that sends the listed files as one directory. Its request is a
 /// [`PullRequest`](super::pull::PullRequest), whose content is ignored, and their paths.
@@ -36,21 +34,21 @@ enum FileState {
     Arrived { size: u64, digest: Digest, was_there: bool },
 }
 
-impl FileNode {
-    /// Fetches files with different names into the existing directory `dir`. Returns the result of
-    /// the whole transfer, and by their names those of the files that have arrived.
+impl Fetch {
+    /// Fetches files with different names in place of the requested content, into the destination,
+    /// which is an existing directory. Returns the result of the whole transfer, and by their names
+    /// those of the files that have arrived.
+    #[doc(hidden)]
     #[compile_once]
-    pub async fn fetch_bundle(
-        &self,
-        peer: SocketAddr,
+    pub async fn bundle(
+        mut self,
         paths: Vec<String>,
-        dir: PathBuf,
-        mut plan: TransferPlan,
     ) -> Result<(Fetched, BTreeMap<OsString, Fetched>), FetchError> {
         let name_of = |path: &String| Some(Path::new(&decode_name(path)).file_name()?.to_owned());
         let by_name = paths.iter().filter_map(name_of).map(|name| (name, FileState::Requested));
         let files = Arc::new(BundleFiles { by_name: Mutex::new(by_name.collect()), paths });
 
+        let plan = &mut self.plan;
         if plan.existing() != Existing::Replace {
             plan.set_existing(Existing::Refuse);
         }
@@ -58,9 +56,9 @@ impl FileNode {
         plan.set_delete(false).set_link_dest(Vec::new()).set_allow_changing(false);
         let own = Arc::clone(&files);
         plan.on_entry(Arc::new(move |_, name, outcome| own.settle(name.as_os_str(), outcome)));
-        let mut fetch = self.fetch(peer, "", &dir).plan(plan).dial_once();
-        fetch.to.bundle = Some(Arc::clone(&files));
-        let whole = fetch.await.or_else(FetchError::into_fetched)?;
+        self.to.bundle = Some(Arc::clone(&files));
+        let dir = self.to.path.clone();
+        let whole = self.await.or_else(FetchError::into_fetched)?;
 
         let fetched = |(name, state): (OsString, FileState)| {
             let FileState::Arrived { size: bytes, digest, was_there } = state else { return None };

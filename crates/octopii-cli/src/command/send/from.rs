@@ -10,7 +10,8 @@ use crate::args::SendArgs;
 use crate::delivery::printer::{Direction, EventPrinter};
 use crate::exit::Failure;
 use crate::output::Output;
-use crate::plan::{RemoteSources, surprises};
+use crate::output::surprises;
+use crate::plan::RemoteSources;
 
 pub(crate) async fn run(output: Output, host: HostPath, args: SendArgs) -> Result<(), Failure> {
     let sources = RemoteSources::new(host, args, output)?;

@@ -8,7 +8,7 @@ use octopii_copy::internal::{Cause, Content, FileAction, FileReport, Outcome, Sk
 use super::{Direction, EventPrinter, directory, duration};
 use crate::exit::{Failure, one_line};
 use crate::output::bytes;
-use crate::plan::surprises::warn_of_fetched_file;
+use crate::output::surprises::warn_of_fetched_file;
 
 impl EventPrinter {
     /// The job has reached this number of `peers`, and has this number of `items`.
@@ -93,7 +93,7 @@ impl EventPrinter {
         // With --by-host, all hosts have the same paths.
         let host = outcome.peer.split(':').next().unwrap_or_default();
         if matches!(self.direction, Direction::Get { is_by_host: true, .. })
-            && !failure.to_string().contains(host)
+            && !failure.to_string().starts_with(&format!("{host}:"))
         {
             failure = Failure::new(failure.kind(), format_args!("{}: {failure}", outcome.peer));
         }

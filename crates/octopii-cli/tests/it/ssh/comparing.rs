@@ -96,3 +96,14 @@ fn a_peer_that_keeps_both_compares_the_name_itself() {
         assert_eq!(check(), Some(7), "{line}");
     }
 }
+
+#[test]
+fn a_numbered_directory_is_not_the_copy() {
+    let scene = Scene::new(&[]);
+    scene.put("inbox/site/other", "");
+    let inbox = free_addresses(1)[0].to_string();
+    let _receiver = scene.home.start(&["recv", "inbox", "--bind", &inbox]);
+    succeeded(&scene.line(&format!("send site {inbox}")));
+    let output = scene.line(&format!("send -n --exit-code site {inbox}"));
+    assert_eq!(output.status.code(), Some(7), "{output:?}");
+}

@@ -106,3 +106,20 @@ fn patterns_protect_a_source_that_becomes_a_directory() {
     let names = scene.names("in/next");
     assert!(names.contains("own.env") && !names.contains("secret"), "{names}: {output:?}");
 }
+
+#[test]
+fn a_file_that_becomes_a_directory_is_not_sent() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("next", "");
+    scene.put("hosts/web1/profile", "until [ -e awake ]; do sleep 0.05; done");
+    let mut command = scene.command(&["send", "--exclude", "*.env", "site", "next", "web1:in/"]);
+    let sender = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+
+    eventually_blocking("the plan is made", || !scene.logins("web1").is_empty());
+    fs::remove_file(scene.path("next")).unwrap();
+    scene.put("next/secret.env", "");
+    scene.put("hosts/web1/awake", "");
+    let output = sender.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert_eq!(scene.names("hosts/web1/in"), "site");
+}
