@@ -27,6 +27,7 @@ pub(crate) mod pull;
 pub(crate) mod receiver;
 pub(crate) mod request;
 mod run;
+mod run_bundle;
 pub(crate) mod sharing;
 mod summary;
 pub(crate) mod sync;

@@ -1,20 +1,12 @@
-//! Fetches many small files in a single transfer, and gives each its own result.
-//!
-//! A bundle is only a shortcut. The caller fetches a file without a result by itself, and so learns
-//! what is wrong with it.
+//! The files that a fetch has requested as a bundle, and what has become of each.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
-use std::sync::Arc;
 
-use octopii_macros::compile_once;
 use octopii_transfer::internal::rules::AcceptedNames;
-use octopii_transfer::{Digest, EntryOutcome, Exclude, Existing, decode_name};
+use octopii_transfer::{Digest, EntryOutcome, decode_name};
 use parking_lot::Mutex;
-
-use super::error::FetchError;
-use super::request::{Fetch, Fetched};
 
 /// Method that sends the listed files as one directory. Its request is a
 /// [`PullRequest`](super::pull::PullRequest), whose content is ignored, and their paths.
@@ -28,53 +20,24 @@ pub(super) struct BundleFiles {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum FileState {
+pub(super) enum FileState {
     Requested,
     Listed { size: u64, digest: Digest },
     Arrived { size: u64, digest: Digest, was_there: bool },
 }
 
-impl Fetch {
-    /// Fetches files with different names in place of the requested content, into the destination,
-    /// which is an existing directory. Returns the result of the whole transfer, and by their names
-    /// those of the files that have arrived.
-    #[doc(hidden)]
-    #[compile_once]
-    pub async fn bundle(
-        mut self,
-        paths: Vec<String>,
-    ) -> Result<(Fetched, BTreeMap<OsString, Fetched>), FetchError> {
+impl BundleFiles {
+    pub(super) fn new(paths: Vec<String>) -> Self {
         let name_of = |path: &String| Some(Path::new(&decode_name(path)).file_name()?.to_owned());
         let by_name = paths.iter().filter_map(name_of).map(|name| (name, FileState::Requested));
-        let files = Arc::new(BundleFiles { by_name: Mutex::new(by_name.collect()), paths });
-
-        let plan = &mut self.plan;
-        if plan.existing() != Existing::Replace {
-            plan.set_existing(Existing::Refuse);
-        }
-        plan.set_exclude(Exclude::default());
-        plan.set_delete(false).set_link_dest(Vec::new()).set_allow_changing(false);
-        let own = Arc::clone(&files);
-        plan.on_entry(Arc::new(move |_, name, outcome| own.settle(name.as_os_str(), outcome)));
-        self.to.bundle = Some(Arc::clone(&files));
-        let dir = self.to.path.clone();
-        let whole = self.await.or_else(FetchError::into_fetched)?;
-
-        let fetched = |(name, state): (OsString, FileState)| {
-            let FileState::Arrived { size: bytes, digest, was_there } = state else { return None };
-            let resumed = if was_there { bytes } else { 0 };
-            let Fetched { peer, duration, .. } = whole;
-            let path = dir.join(&name);
-            Some((name, Fetched { path, peer, digest, bytes, resumed, duration, tree: None }))
-        };
-        let states = std::mem::take(&mut *files.by_name.lock());
-        let arrived = states.into_iter().filter_map(fetched).collect();
-        Ok((whole, arrived))
+        Self { by_name: Mutex::new(by_name.collect()), paths }
     }
-}
 
-impl BundleFiles {
-    fn settle(&self, name: &OsStr, outcome: &EntryOutcome) {
+    pub(super) fn take_states(&self) -> BTreeMap<OsString, FileState> {
+        std::mem::take(&mut *self.by_name.lock())
+    }
+
+    pub(super) fn settle(&self, name: &OsStr, outcome: &EntryOutcome) {
         let was_there = match outcome {
             EntryOutcome::Stored { .. } => false,
             EntryOutcome::Unchanged => true,
