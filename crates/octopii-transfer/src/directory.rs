@@ -11,6 +11,7 @@
 //! In names of this module, a *tree* is a directory with all its content. An *archive* transfer
 //! also keeps owners, extended attributes, hard links and special files.
 
+pub(crate) mod bundle;
 pub(crate) mod fanout;
 pub(crate) mod hash;
 pub(crate) mod messages;

@@ -2,10 +2,10 @@
 //! version.
 
 pub use crate::directory::SharedDir;
+pub use crate::directory::bundle::Bundle;
 pub use crate::directory::fanout::WORTH_A_CHUNK;
 pub use crate::directory::hash::hash_file;
 pub use crate::directory::receiver::stored_files::StoredFiles;
-pub use crate::directory::sender::bundle::Bundle;
 pub use crate::directory::sender::followed_links::{BrokenLink, FollowedLinks, Link};
 pub use crate::directory::sender::view_error::ViewError;
 pub use crate::fanout::WORTH_A_CHAIN;

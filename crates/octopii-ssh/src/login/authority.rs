@@ -3,7 +3,7 @@
 //! Only the certificates for ssh ignore the clock. They are valid from 1970 to 9999, so the
 //! standard verifier accepts them.
 
-use crate::remote::shares::encode_paths;
+use crate::protocol::message::encode_paths;
 use octopii_sha256::internal::sha256;
 use octopii_transport::{ClusterAuthority, Identity, NodeId, PeerRole};
 

@@ -186,3 +186,8 @@ pub(crate) struct Pong {
     /// What the remote side has sent to the command.
     pub(crate) sent: SentTotals,
 }
+
+/// Returns the job of a share: its `typed` paths, each followed by a NUL.
+pub(crate) fn encode_paths(typed: &[OsString]) -> Vec<u8> {
+    typed.iter().flat_map(|path| path.as_encoded_bytes().iter().copied().chain([0])).collect()
+}

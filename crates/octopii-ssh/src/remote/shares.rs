@@ -1,6 +1,6 @@
 //! Lets the command read on a host. All functions block.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -10,11 +10,6 @@ use octopii_transport::NodeId;
 
 use crate::paths::advice::warn_of_followed_links;
 use crate::paths::shell::expand_home;
-
-/// Returns the job of a share: its `typed` paths, each followed by a NUL.
-pub(crate) fn encode_paths(typed: &[OsString]) -> Vec<u8> {
-    typed.iter().flat_map(|path| path.as_bytes().iter().copied().chain([0])).collect()
-}
 
 /// Returns the share for `client` alone. The other hosts have certificates too.
 pub(super) fn open(job: &[u8], client: NodeId, archive: bool, links: CopyLinks) -> SharedPath {

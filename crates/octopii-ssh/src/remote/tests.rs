@@ -16,7 +16,7 @@ use super::*;
 use crate::delegation::Delegation;
 use crate::node::{self, NodeNetworkConfig};
 use crate::paths::foreign_links::LinkPolicy;
-use crate::protocol::message::ReceivePermissions;
+use crate::protocol::message::{ReceivePermissions, encode_paths};
 use crate::protocol::permits::{Permit, Permits};
 
 /// The tests give no task with a job, and search for no sources.
@@ -176,7 +176,7 @@ fn only_the_command_can_write_and_only_as_it_has_asked() {
 fn only_the_command_can_read_and_nobody_can_write() {
     let scene = Scene::new();
     scene.runtime.block_on(Box::pin(async {
-        let job = shares::encode_paths(&[scene.path("there").into()]);
+        let job = encode_paths(&[scene.path("there").into()]);
         let remote = scene.remote_with(Task::plain_share(), job).await;
         let addr = remote.local_addr();
         let other = scene.node(&scene.authority, OTHER_HOST).await;

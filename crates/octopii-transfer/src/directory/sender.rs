@@ -1,6 +1,5 @@
 //! Sending a directory to one peer, with retries.
 
-pub(crate) mod bundle;
 mod entry_errors;
 pub(crate) mod followed_links;
 pub(crate) mod group;

@@ -13,7 +13,8 @@ use octopii_vfs::Attributes;
 
 use super::destination::{TreeDestination, TreeLimits};
 use super::hidden_files::kind::RootKind;
-use super::rules::RuleSet;
+use super::rules::bundle::BundleRoot;
+use super::rules::{AcceptedNames, RuleSet};
 use super::stored_files::StoredFiles;
 use crate::plan::precedence::Precedence;
 use crate::{
@@ -113,6 +114,15 @@ pub struct TreeTerms {
     /// What earlier transfers have stored. This one adds to it, and keeps all other files.
     #[doc(hidden)]
     pub stored_files: Option<Arc<StoredFiles>>,
+}
+
+impl TreeTerms {
+    /// Returns the terms for a bundle that can have these `names`.
+    #[doc(hidden)]
+    pub fn for_bundle(names: Arc<dyn AcceptedNames>) -> Self {
+        let root = RootKind::Shared(Arc::new(BundleRoot));
+        Self { root, rules: RuleSet::Bundle(names), ..Self::default() }
+    }
 }
 
 /// A received directory. All files and removals in its report are durable.

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use octopii_vfs::{DirHandle, EntryKind};
 
 use super::mirror::MirrorRules;
-use super::{AcceptedNames, Action, Decision, EntryPlace, ReceiveRules, RuleSet, RuleSettings};
+use super::{AcceptedNames, Action, Decision, EntryPlace, ReceiveRules, RuleSettings};
+use crate::FailureReason;
 use crate::directory::receiver::failure::EntryFailure;
-use crate::directory::receiver::hidden_files::kind::{RootKind, SharedRoot};
+use crate::directory::receiver::hidden_files::kind::SharedRoot;
 use crate::directory::receiver::manifest::{IncomingEntry, ListedKind};
 use crate::directory::receiver::publisher::Publisher;
-use crate::{FailureReason, TreeTerms};
 
 #[derive(Debug)]
 pub(crate) struct BundleRules {
@@ -24,16 +24,7 @@ pub(crate) struct BundleRules {
 
 /// The directory that gets the files of a bundle, as it gets single files.
 #[derive(Debug)]
-struct BundleRoot;
-
-impl TreeTerms {
-    /// Returns the terms for a bundle that can have these `names`.
-    #[doc(hidden)]
-    pub fn for_bundle(names: Arc<dyn AcceptedNames>) -> Self {
-        let root = RootKind::Shared(Arc::new(BundleRoot));
-        Self { root, rules: RuleSet::Bundle(names), ..Self::default() }
-    }
-}
+pub(crate) struct BundleRoot;
 
 impl ReceiveRules for BundleRules {
     fn conventions(&self) -> RuleSettings {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use octopii_vfs::{DirHandle, DirLayer, Names, Vfs, VfsDir};
 use parking_lot::Mutex;
 
-use crate::directory::SharedDir;
+use super::shared_dir::SharedDir;
 use crate::plan::{ArrivedFile, BUNDLE};
 use crate::{AckLevel, Receipt, SourceError, TransferPlan};
 
