@@ -4,7 +4,7 @@ echo "Sales are up." >report.txt
 echo "workers = 4" >app.conf
 ssh web1 'mkdir www && echo shop >www/index.html && echo old >www/old.html'
 for host in web1 web2; do ssh $host "mkdir logs && echo $host >logs/access.log"; done
-#> for host in
+#> --by-host
 # The first night has made one snapshot, and a second run leaves it alone.
 first=$(ls snapshots)
 test "$(cat "snapshots/$first/index.html")" = shop
