@@ -368,7 +368,10 @@ impl<'a> Scheduler<'a> {
         on_outcome: &dyn Fn(usize, Outcome),
     ) {
         match item.landing {
-            Some(_) => on_outcome(0, pull::item(self.job, item, peers, kind).boxed_local().await),
+            Some(_) => {
+                self.peers[0].restore().await;
+                on_outcome(0, pull::item(self.job, item, peers, kind).boxed_local().await);
+            }
             None => push::item(self.job, item, peers, kind, on_outcome).boxed_local().await,
         }
     }

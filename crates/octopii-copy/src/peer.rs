@@ -89,6 +89,17 @@ impl Peer {
         options.timeout().map_or(ORPHAN_LIFETIME, |limit| limit.min(ORPHAN_LIFETIME))
     }
 
+    /// Logs in to a lost host again, within its retries. A fetch would do so only after it has
+    /// reached the host.
+    pub(crate) async fn restore(&self) {
+        while let Self::Host(host) = self
+            && host.loss().is_some()
+            && host.final_loss().is_none()
+        {
+            host.restore().await;
+        }
+    }
+
     /// Returns the address. That of a host name can change between two items.
     pub(crate) async fn resolve(&self, node: &FileNode) -> Result<SocketAddr, ConnectError> {
         match self {

@@ -300,7 +300,10 @@ impl<'a, 'job> Lane<'a, 'job> {
         let job = self.scheduler.job;
         let items: Vec<_> = positions.iter().map(|at| &job.plan.items[*at]).collect();
         let outcomes = match items[0].landing {
-            Some(_) => pull::bundle(job, &items, peer).await.map_err(|error| error.to_string()),
+            Some(_) => {
+                self.scheduler.peers[self.at].restore().await;
+                pull::bundle(job, &items, peer).await.map_err(|error| error.to_string())
+            }
             None => push::bundle(job, &items, peer).await.map_err(|error| error.to_string()),
         };
         let outcomes = match outcomes {

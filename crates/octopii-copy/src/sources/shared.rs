@@ -90,9 +90,7 @@ impl<'a> SharedSources<'a> {
                 },
                 loss = host.until_lost() => loss,
             };
-            while host.loss().is_some() && host.final_loss().is_none() {
-                host.restore().await;
-            }
+            self.peer.restore().await;
             if host.logins() == logins {
                 return Err(host.loss().unwrap_or(error));
             }

@@ -60,5 +60,5 @@ pub(super) fn run(seed: u64) -> Trace {
 
 #[test]
 fn send_keeps_its_rules() {
-    replay::soak("send", sweep(20, 1000), &[26, 62, 156, 233, 818, 852, 955]);
+    replay::soak("send", sweep(20, 1000), &[26, 62, 65, 156, 233, 818, 852, 955]);
 }

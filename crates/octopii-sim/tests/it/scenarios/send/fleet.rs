@@ -225,6 +225,10 @@ impl Command {
         let Some(loss) = loss else { return pending().await };
         match loss.moment {
             LossMoment::AfterBytes(bytes) => {
+                // In `get`, the bytes of other hosts count too, and must not end a first login.
+                while self.case.job == JobKind::Get && self.recorder.host(at).ready.is_none() {
+                    sleep(Duration::from_millis(10)).await;
+                }
                 // A source host counts the bytes of the first destination.
                 let receiver = if at < self.case.hosts.len() { at } else { 0 };
                 let end = self.written(receiver) + bytes;
