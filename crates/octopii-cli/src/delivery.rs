@@ -30,7 +30,7 @@ pub(crate) enum Route {
     Ticket(PairingPlan),
 }
 
-/// A route whose local node runs. End it with [`finish`](Self::finish).
+/// A route with its running local node. End it with [`finish`](Self::finish).
 pub(crate) enum Delivery {
     /// The nodes follow their names in the output.
     Peers(FileNode, Vec<(PeerName, Address)>),

@@ -58,7 +58,7 @@ struct TransferGroup {
     members: Vec<GroupMember>,
 }
 
-/// Decides which items travel when, and with which peers.
+/// Decides when each item is transferred, and with which peers.
 pub(crate) struct Scheduler<'a> {
     job: CopyJob<'a>,
     peers: Vec<Peer>,

@@ -109,7 +109,7 @@ pub enum TransferEvent {
 pub enum TransferKind {
     /// One item.
     Item,
-    /// A dry run, or one of several small items that travel at the same time.
+    /// A dry run, or one of several concurrent transfers of small items.
     Brief,
     /// Many small files. The `source` is the directory of the first one.
     Bundle,

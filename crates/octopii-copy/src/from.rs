@@ -71,7 +71,7 @@ struct DelegatedRun<'a, P> {
     plan: Option<CopyPlan>,
     /// For each destination, the outcomes of its first items.
     outcomes: Vec<Vec<Outcome>>,
-    /// The transfers whose progress is on display.
+    /// The transfers that have a progress display.
     shown: BTreeSet<u64>,
 }
 
@@ -252,7 +252,7 @@ impl<P: SourcePlanner> DelegatedRun<'_, P> {
     }
 }
 
-/// Returns an error of the source host, whose text and exit code the command does not trust.
+/// Rebuilds an error of the source host. The command trusts neither its text nor its exit code.
 fn distrust(error: &Error) -> Error {
     use ErrorKind::{Differs, Failed, TimedOut, Unknown, Unreachable, Usage};
     let kind = error.kind();

@@ -98,7 +98,7 @@ pub enum Content {
         /// The size, if the file would be sent.
         bytes: u64,
     },
-    /// A directory whose transfer has ended.
+    /// The result of a directory transfer that has run to its end.
     Directory(DirectoryReport),
     /// Any other failure.
     Unknown,

@@ -59,7 +59,7 @@ pub struct Item {
     pub path: PathBuf,
     /// What the path is.
     pub kind: ItemKind,
-    /// Size of a file, or of all files in a small directory. Without it, the item travels alone.
+    /// Size of a file, or of all files in a small directory. An item without a size is sent alone.
     pub size: Option<u64>,
     /// The options of the plan, as they apply to this item.
     pub options: TransferPlan,

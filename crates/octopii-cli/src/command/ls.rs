@@ -62,7 +62,7 @@ async fn list(output: Output, delivery: &Delivery, path: PathBuf) -> Result<(), 
     Ok(())
 }
 
-/// Prints what `get` would fetch. The name begins at the first part of `typed` that has wildcards.
+/// Prints what `get` would fetch. The name omits the directories before the first wildcard.
 fn print_match(output: Output, typed: &Path, found: &Path, listed: (SharedKind, u64, i64)) {
     let fixed = typed.iter().take_while(|part| !part.to_string_lossy().contains(WILDCARDS)).count();
     let name = encode_name(PathBuf::from_iter(found.iter().skip(fixed)));

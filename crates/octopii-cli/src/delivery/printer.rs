@@ -26,12 +26,12 @@ pub(crate) struct EventPrinter {
     direction: Direction,
     /// The running transfers, by their numbers.
     transfers: Mutex<BTreeMap<u64, Arc<TransferBars>>>,
-    /// The peers whose loss was printed.
+    /// The printed errors of lost peers, so that each appears once.
     lost: Mutex<BTreeSet<String>>,
     releases: Mutex<ReleasePrinter>,
 }
 
-/// The command whose words the output uses.
+/// Selects the wording of the output, such as "sent" or "fetched".
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Direction {
     Send,

@@ -168,7 +168,7 @@ fn many_files_do_not_each_wait_for_a_dead_peer() {
 }
 
 #[test]
-fn files_with_a_quorum_travel_one_by_one() {
+fn files_with_a_quorum_are_sent_one_by_one() {
     arrive_in_order(&[], &["--quorum", "1"], 40);
 }
 

@@ -1,4 +1,4 @@
-//! Lets the small items of one peer travel together, so that they share round trips and syncs.
+//! Transfers the small items of one peer concurrently, so that they share round trips and syncs.
 //!
 //! Small files go in bundles. Every other item stays a transfer of its own, with its own name, lock,
 //! policy, removals and retries, and runs beside others. Company is only a shortcut: an item that
@@ -86,7 +86,7 @@ impl<'a, 'job> Lane<'a, 'job> {
         }
     }
 
-    /// Copies the item at `next`, or as many from there on as can travel together.
+    /// Copies the item at `next`, or as many from there on as can be transferred together.
     pub(super) async fn advance(&self, next: usize, peer: &Reached) {
         // Only a transfer waits for a node that starts late.
         let connects = next == 0 && self.must_ask();
@@ -98,7 +98,7 @@ impl<'a, 'job> Lane<'a, 'job> {
 
         let alone = self.scheduler.copy_alone(self.at, next, peer.clone());
         if next == 0 && self.run_from(1).len() > 1 {
-            // The question travels with the first item. `advance` asks again if it is too slow.
+            // Ask while the first item is being sent. `advance` asks again if it is too slow.
             let mut alone = pin!(alone);
             tokio::select! {
                 biased;
@@ -131,13 +131,15 @@ impl<'a, 'job> Lane<'a, 'job> {
         *self.at_once.get_or_init(asking).await
     }
 
-    /// Returns the items from `start` on that can travel together.
+    /// Returns the items from `start` on that can be transferred together.
     fn run_from(&self, start: usize) -> Range<usize> {
         let items = &self.scheduler.job.plan.items;
         // A file that the user has named first or last can mark the beginning or the end.
         let is_mark = |item: &Item| !item.is_directory() && !item.is_match();
         let end = items.len() - usize::from(items.last().is_some_and(is_mark));
-        let rest = items.get(start..end).filter(|_| start > 0 || !is_mark(&items[0]));
+        if start >= end || (start == 0 && is_mark(&items[0])) {
+            return start..start;
+        }
 
         let mut names = BTreeSet::new();
         let fits = |item: &&Item| {
@@ -146,7 +148,7 @@ impl<'a, 'job> Lane<'a, 'job> {
             let can_lose_its_name = name.contains(" (") && !self.replaces(&item.options);
             self.likes_company(item) && !can_lose_its_name && names.insert(name)
         };
-        start..start + rest.unwrap_or_default().iter().take_while(fits).count()
+        start..start + items[start..end].iter().take_while(fits).count()
     }
 
     fn likes_company(&self, item: &Item) -> bool {

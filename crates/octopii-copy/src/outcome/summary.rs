@@ -65,7 +65,7 @@ pub struct PeerResult {
     /// Number of items without a failure. Includes the skipped and the unchanged ones.
     #[serde(rename = "sent")]
     pub good: usize,
-    /// Number of items whose name the receiver keeps.
+    /// Number of items that the receiver has skipped, because their names exist.
     pub skipped: usize,
     /// Number of items in which a dry run has found nothing to change.
     pub unchanged: usize,

@@ -195,7 +195,7 @@ impl SourceTree for SharedSources<'_> {
     }
 }
 
-/// Names the `host` in the error that it has reported, whose exit code is not trusted.
+/// Adds the name of the `host` to an error that it has reported. Its exit code is not trusted.
 fn blame(host: &RemoteHost, mut found: Found) -> Found {
     if let FoundKind::Refused(error) | FoundKind::Unusable(error) | FoundKind::Missing(error) =
         &mut found.kind

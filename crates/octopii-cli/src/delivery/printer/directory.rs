@@ -157,7 +157,7 @@ pub(super) fn print_changes(
     output.result(line, &object);
 }
 
-/// Returns the size of the stored files, with the bytes that have travelled if those are fewer.
+/// Returns the size of the stored files, plus the transferred bytes if those are fewer.
 fn size_and_traffic(direction: Direction, report: &DirectoryReport) -> String {
     let way = if direction == Direction::Send { "uploaded" } else { "downloaded" };
     match report.sent_bytes < report.bytes {

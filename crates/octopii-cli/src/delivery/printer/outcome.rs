@@ -83,21 +83,27 @@ impl EventPrinter {
             let copy = display_path(outcome.path.as_deref().unwrap_or(&outcome.source));
             return self.output.serialized(format_args!("skipped: {copy}: {reason}"), outcome);
         }
-        let Some(failure) = outcome.failure().filter(|_| has_several) else { return };
-        let name = Path::new(outcome.source.file_name().unwrap_or_default());
-        let mut failure = match cause {
-            Cause::NotTried => return,
-            Cause::Unreachable | Cause::Unusable => failure,
-            _ => Failure::at(name, failure),
-        };
+        let Some(mut failure) = outcome.failure() else { return };
+        if !has_several || cause == Cause::NotTried {
+            return;
+        }
+        // The planner has already named the source in such an error.
+        if cause == Cause::Unusable {
+            return self.output.failure(&failure);
+        }
+
+        if cause != Cause::Unreachable {
+            let name = Path::new(outcome.source.file_name().unwrap_or_default());
+            failure = Failure::at(name, failure);
+        }
         // With --by-host, all hosts have the same paths.
-        let host = outcome.peer.split(':').next().unwrap_or_default();
-        if matches!(self.direction, Direction::Get { is_by_host: true, .. })
-            && !failure.to_string().starts_with(&format!("{host}:"))
-        {
+        if matches!(self.direction, Direction::Get { is_by_host: true, .. }) {
             failure = Failure::new(failure.kind(), format_args!("{}: {failure}", outcome.peer));
         }
-        if cause != Cause::Unreachable || self.lost.lock().insert(failure.to_string()) {
+        // A lost peer fails all its remaining items with the same error.
+        let is_repeated =
+            cause == Cause::Unreachable && !self.lost.lock().insert(failure.to_string());
+        if !is_repeated {
             self.output.failure(&failure);
         }
     }
@@ -105,8 +111,8 @@ impl EventPrinter {
 
 fn describe_sent(outcome: &Outcome, file: &FileReport, subject: &str) -> String {
     let mut notes = Vec::new();
-    if let Some(name) =
-        file.name.as_deref().filter(|it| outcome.source.file_name() != it.file_name())
+    if let Some(name) = &file.name
+        && name.file_name() != outcome.source.file_name()
     {
         notes.push(format!("as {}", display_path(name)));
     }

@@ -72,7 +72,9 @@ fn describe_sent(output: Output, summary: &Summary, verb: &str) -> String {
             None if item.unchanged => "  (unchanged)".to_owned(),
             None => String::new(),
         };
-        if let Some(error) = item.error.as_ref().filter(|_| output.is_quiet()) {
+        if output.is_quiet()
+            && let Some(error) = &item.error
+        {
             output.quiet(false).line(format_args!("{path}  failed: {error}"));
         }
         lines.push(format!("{digest}  {path}{reason}"));

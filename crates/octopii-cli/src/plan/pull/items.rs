@@ -6,6 +6,7 @@ use octopii::transfer::{Exclude, decode_name, encode_name};
 use octopii_copy::internal::{
     CopyPlan, FetchPlanner, Found, FoundKind, Item, ItemKind, Landing, Mode, SharedSources,
 };
+use octopii_ssh::internal::PeerName;
 
 use super::{FetchPlan, FetchSource};
 use crate::exit::Failure;
@@ -44,7 +45,8 @@ impl FetchPlan {
         let typed = source.path.as_deref().unwrap_or(Path::new(""));
         let is_match = !matches!(&found[..], [itself] if itself.path == typed);
         if is_match {
-            self.select_matches(typed, &mut found)?;
+            self.select_matches(typed, &mut found)
+                .map_err(|e| self.with_host(&source.argument, e))?;
         }
         // The only match must be certain.
         if let Some(error) = found.iter().find_map(Found::error)
@@ -69,7 +71,7 @@ impl FetchPlan {
             if is_match && !self.needs_one {
                 land_inside(&mut item);
             }
-            item.kind = match self.kind_of(&mut item, found, peer).await {
+            item.kind = match self.kind_of(&source.argument, &mut item, found, peer).await {
                 Ok(kind) => kind,
                 Err(failure) if !is_match || self.needs_one => return Err(failure),
                 Err(failure) => ItemKind::Unusable(failure),
@@ -77,6 +79,14 @@ impl FetchPlan {
             items.push(item);
         }
         Ok(items)
+    }
+
+    /// Adds the `argument` to an error under `--by-host`, where all hosts have the same paths.
+    fn with_host(&self, argument: &PeerName, failure: Failure) -> Failure {
+        if !self.is_by_host {
+            return failure;
+        }
+        Failure::new(failure.kind(), format_args!("{argument}: {failure}"))
     }
 
     /// Leaves out the matches that the patterns exclude. Fails if none is left.
@@ -98,6 +108,7 @@ impl FetchPlan {
     /// Checks an item, and gives it its patterns.
     async fn kind_of(
         &self,
+        argument: &PeerName,
         item: &mut Item,
         found: Found,
         peer: &SharedSources<'_>,
@@ -110,7 +121,7 @@ impl FetchPlan {
                 return Err(error);
             }
         };
-        self.claim_name(item)?;
+        self.claim_name(item).map_err(|e| self.with_host(argument, e))?;
         let path = &item.path;
         // Also for a file, which can have become a directory by its turn.
         let mut exclude = self.patterns.inside_remote(path)?;

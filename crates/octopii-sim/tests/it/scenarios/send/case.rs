@@ -286,7 +286,7 @@ impl JobKind {
             Self::Watch | Self::Release { .. } => vec![rng.pick(&[LargeDirectory, SmallDirectory])],
             Self::Copy { quorum: Some(_) } => vec![SmallFile, rng.pick(&[SmallFile, LargeFile])],
             Self::Copy { quorum: None } | Self::Get => {
-                // Twenty small files form a bundle, and as many directories travel at once.
+                // Twenty small files form a bundle, and as many directories are sent at once.
                 let small = rng.pick(&[SmallFile, SmallFile, SmallDirectory]);
                 let mut sources = vec![small; rng.pick(&[0, 0, 2, 20])];
                 sources.push(rng.pick(&[
