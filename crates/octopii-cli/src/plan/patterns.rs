@@ -162,6 +162,9 @@ impl FilterPatterns {
     /// Returns whether a path of the command line is left out. If it is the only one and ends with
     /// a slash, the patterns apply only to its content.
     pub(super) fn excludes(&self, path: &Path, is_alone: bool) -> bool {
+        if self.all.as_text().is_empty() && self.rest.is_empty() {
+            return false;
+        }
         let shape = PathKind { is_file: path.is_file(), is_dir: path.is_dir() };
         if !self.has_gitignore || is_alone && names_content(path) {
             return self.excludes_remote(path, shape, is_alone);

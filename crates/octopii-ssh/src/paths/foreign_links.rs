@@ -79,7 +79,12 @@ impl LinkPolicy {
         if !self.is_active() {
             return Ok(None);
         }
-        walk(PathBuf::new(), &std::path::absolute(Path::new(".").join(typed))?, &mut 0)
+        let path = std::path::absolute(Path::new(".").join(typed))?;
+        #[cfg(target_os = "linux")]
+        if is_resolved(&path) {
+            return Ok(Some(path.components().collect()));
+        }
+        walk(PathBuf::new(), &path, &mut 0)
     }
 
     /// Fails unless `typed` leads to the `opened` device and inode, through links that may be
@@ -105,6 +110,21 @@ impl LinkPolicy {
         let name = real.file_name().ok_or(Errno::ISDIR)?;
         Ok(rustix::fs::openat(dir, name, flags | OFlags::NOFOLLOW, mode)?.into())
     }
+}
+
+/// Returns whether [`walk`] would leave an absolute path as it is. That takes one lookup, where the
+/// walk takes one for each name.
+#[cfg(target_os = "linux")]
+fn is_resolved(path: &Path) -> bool {
+    use rustix::fs::{CWD, ResolveFlags, openat2};
+
+    if path.starts_with("/proc") || path.components().any(|part| part == Component::ParentDir) {
+        return false;
+    }
+    let flags = LOOKUP | OFlags::CLOEXEC;
+    let opened = openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS);
+    // No link can be below a missing name.
+    matches!(opened, Ok(_) | Err(Errno::NOENT))
 }
 
 /// Returns `None` in `/proc`, whose links only the kernel can follow. `/dev/stdout` leads there.
@@ -160,4 +180,27 @@ fn status_without_links(real: &Path) -> io::Result<octopii_vfs::Status> {
 /// Returns the error for a path that has changed during its check.
 pub fn replaced() -> io::Error {
     io::Error::other("the path changed while it was being checked: repeat the command")
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_paths_without_links_skip_the_walk() {
+        let temporary = tempfile::tempdir().unwrap();
+        let top = temporary.path().canonicalize().unwrap();
+        std::fs::create_dir(top.join("dir")).unwrap();
+        std::os::unix::fs::symlink("dir", top.join("link")).unwrap();
+        std::os::unix::fs::symlink("missing", top.join("dangling")).unwrap();
+
+        let with_links = ["link", "link/", "link/new", "dangling", "missing/../link", "/proc/1"];
+        for path in with_links {
+            assert!(!is_resolved(&top.join(path)), "{path}");
+        }
+        for path in ["dir", "./dir/", "dir/new/deeper"].map(|path| top.join(path)) {
+            let walked = walk(PathBuf::new(), &path, &mut 0).unwrap();
+            assert!(!is_resolved(&path) || walked == Some(path.components().collect()), "{path:?}");
+        }
+    }
 }
