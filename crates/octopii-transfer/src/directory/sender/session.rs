@@ -31,8 +31,8 @@ use crate::directory::messages::{
 };
 use crate::directory::overlap::{check_renamed, greet};
 use crate::directory::protocol::{
-    self, ATTRIBUTE_WINDOW, MAX_WARNINGS, OpenMessage, PAGE_BYTES, PAGE_ENTRIES, PageFormat,
-    ReadyMessage, Tag, WINDOW, WelcomeMessage,
+    self, ATTRIBUTE_WINDOW, MAX_WARNINGS, ManifestEntry, OpenMessage, PAGE_BYTES, PAGE_ENTRIES,
+    PageFormat, ReadyMessage, Tag, WINDOW, WelcomeMessage,
 };
 use crate::older_peer::{OLDER_RECEIVER, explain_unparsed};
 use crate::plan::progress::{Phase, Progress, TreeProgress};
@@ -42,6 +42,10 @@ use crate::{Digest, EntryError, EntryOutcome, FailureCode, Refusal, TransferErro
 
 /// Capacity of the queues between the walk, the packer and the network.
 const QUEUE: usize = 2;
+
+/// Maximum number of hashed files in a page. The receiver then hashes its copies of one page while
+/// the sender hashes the next.
+const PAGE_DIGESTS: usize = 128;
 
 /// Maximum wait for the receipts of large files, after the receiver has confirmed the whole
 /// directory.
@@ -537,11 +541,13 @@ fn next_page(
 ) -> Result<ManifestPage, TransferError> {
     let mut steps = Vec::new();
     let mut body = Vec::new();
-    while steps.len() < PAGE_ENTRIES && body.len() < PAGE_BYTES {
+    let mut digests = 0;
+    while steps.len() < PAGE_ENTRIES && body.len() < PAGE_BYTES && digests < PAGE_DIGESTS {
         let Some(step) = walk.next(&|| activity.work())? else {
             return Ok(ManifestPage { steps, body, is_last: true });
         };
         protocol::put_entry(&mut body, &step.entry, PageFormat::Extended);
+        digests += usize::from(matches!(step.entry, ManifestEntry::File { digest: Some(_), .. }));
         steps.push(step);
     }
     Ok(ManifestPage { steps, body, is_last: false })
