@@ -169,7 +169,8 @@ impl SourceGroup {
         }
 
         let reached = self.peer.is_reached();
-        let result = PeerResult { peer, reached, failed: items.len(), ..PeerResult::default() };
-        Summary { paths: items.len(), items, by_peer: vec![result], ..Summary::default() }
+        let paths = items.len();
+        let result = PeerResult { peer, reached, paths, failed: paths, ..PeerResult::default() };
+        Summary { paths, items, by_peer: vec![result], ..Summary::default() }
     }
 }

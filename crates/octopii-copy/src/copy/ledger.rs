@@ -34,8 +34,9 @@ struct PeerAccount {
 
 impl<'a> OutcomeLedger<'a> {
     pub(crate) fn new(plan: &'a CopyPlan, peers: Vec<String>) -> Self {
+        let paths = plan.items.len();
         let account = |peer| PeerAccount {
-            result: PeerResult { peer, reached: true, ..PeerResult::default() },
+            result: PeerResult { peer, reached: true, paths, ..PeerResult::default() },
             next_item: 0,
             unreachable_in_a_row: 0,
         };

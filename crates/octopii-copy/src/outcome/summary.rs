@@ -62,6 +62,8 @@ pub struct PeerResult {
     pub peer: String,
     /// Whether the first login has worked.
     pub reached: bool,
+    /// Number of its items in the plan.
+    pub paths: usize,
     /// Number of items without a failure. Includes the skipped and the unchanged ones.
     #[serde(rename = "sent")]
     pub good: usize,
@@ -130,7 +132,7 @@ impl Summary {
             return Ok(());
         }
         let message = format!(
-            "the copy differs from its source for {}: to repair it, copy again with --perms, and \
+            "the copy for {} differs from its source: to repair it, copy again with --perms, and \
              let the receiver replace existing files",
             names.join(", ")
         );
@@ -151,6 +153,7 @@ impl PeerResult {
 
     fn append(&mut self, other: &Self) {
         self.reached |= other.reached;
+        self.paths += other.paths;
         self.good += other.good;
         self.skipped += other.skipped;
         self.unchanged += other.unchanged;

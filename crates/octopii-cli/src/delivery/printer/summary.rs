@@ -28,7 +28,7 @@ pub(super) fn print(output: Output, direction: Direction, summary: &Summary) {
             name_failures(output, summary);
         }
         Direction::Get { is_by_host: true, .. } => {
-            let line = |it: &PeerResult| describe_peer(it, it.good + it.failed, &verb);
+            let line = |peer| describe_peer(peer, &verb);
             output.serialized(Vec::from_iter(summary.by_peer.iter().map(line)).join("\n"), &event);
         }
         // Its lines have named each copy.
@@ -84,14 +84,14 @@ fn describe_sent(output: Output, summary: &Summary, verb: &str) -> String {
     let peers = &summary.by_peer;
     let differs = |it: &PeerResult| it.good != all || it.unchanged != peers[0].unchanged;
     if peers.len() > 1 && peers.iter().any(differs) {
-        lines.extend(peers.iter().map(|peer| describe_peer(peer, all, verb)));
+        lines.extend(peers.iter().map(|peer| describe_peer(peer, verb)));
     }
     lines.join("\n")
 }
 
-fn describe_peer(result: &PeerResult, all: usize, verb: &str) -> String {
+fn describe_peer(result: &PeerResult, verb: &str) -> String {
     let copied = result.good.saturating_sub(result.skipped).saturating_sub(result.unchanged);
-    let mut line = format!("{}  {copied} of {all} {verb}", result.peer);
+    let mut line = format!("{}  {copied} of {} {verb}", result.peer, result.paths);
     line += &also(result.unchanged as u64, "unchanged");
     line += &also(result.skipped as u64, "skipped");
     line += &also(result.failed as u64, "failed");

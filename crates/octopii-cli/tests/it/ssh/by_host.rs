@@ -68,3 +68,19 @@ fn a_quiet_failure_names_its_host() {
     let output = scene().line("get -q --by-host web1:log/*/*.log bare:log/*/*.log in");
     assert!(stderr(&output).contains("bare:log/*/*.log: nothing matches"), "{output:?}");
 }
+
+#[test]
+fn a_stopped_fetch_counts_the_unfinished_sources() {
+    let scene = scene();
+    fs::write(scene.path("hosts/web1/dump"), noise(8 << 20)).unwrap();
+    let line = "get --by-host --limit-rate 1K web1:motd web1:dump in";
+    let mut command = scene.command(&Vec::from_iter(line.split(' ')));
+    let fetcher = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+
+    eventually_blocking("the second file has begun", || {
+        !resuming::hidden(&scene.path("in/web1")).is_empty() && scene.path("in/web1/motd").exists()
+    });
+    signal(fetcher.id(), Signal::INT);
+    let output = fetcher.wait_with_output().unwrap();
+    assert!(stdout(&output).contains(" of 2 fetched"), "{output:?}");
+}
