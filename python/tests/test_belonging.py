@@ -74,6 +74,30 @@ def test_each_address_of_a_name_is_a_node(names: Names, port: int) -> None:
             assert client.kv.get("a") is None
 
 
+def test_silent_name_server_leaves_time_for_the_other_node(
+    port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolve, answers, lookups = socket.getaddrinfo, threading.Event(), []
+
+    def silent(host: str, *args: Any, **options: Any) -> list[Any]:
+        if host == "kv.test":
+            lookups.append(host)
+            answers.wait(60)
+            raise socket.gaierror("temporary failure")
+        return resolve(host, *args, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", silent)
+    urls = [f"http://kv.test:{port}", f"http://127.0.0.2:{port}"]
+    with contextlib.ExitStack() as stack:
+        stack.callback(answers.set)
+        with pytest.raises(octopii.Unavailable, match="name server did not answer"):
+            octopii.Client(urls[0], token="t", timeout=0.3, allow_clear_text=True).kv.get("a")
+        assert len(lookups) == 1
+
+        stack.enter_context(node("127.0.0.2", port))
+        assert octopii.Client(urls, token="t", timeout=4, allow_clear_text=True).kv.get("a") is None
+
+
 def test_tls_is_for_the_name(names: Names, monkeypatch: pytest.MonkeyPatch) -> None:
     def send(_: httpx.Client, request: httpx.Request, **__: bool) -> httpx.Response:
         assert (request.url.host, request.extensions["sni_hostname"]) == ("::1", "kv.test")

@@ -1,5 +1,6 @@
 """The addresses of a node's name. Each of them counts as a node."""
 
+import ipaddress
 import socket
 from dataclasses import dataclass, replace
 
@@ -24,6 +25,14 @@ class Node:
         # A link-local address would lose its interface in a URL.
         addresses = (host if any(info[4][3:]) else str(info[4][0]) for info in found)
         return replace(self, addresses=tuple(dict.fromkeys(addresses)))
+
+    @property
+    def has_host_name(self) -> bool:
+        try:
+            ipaddress.ip_address(httpx.URL(self.url).host)
+        except ValueError:
+            return True
+        return False
 
     @property
     def name(self) -> str:

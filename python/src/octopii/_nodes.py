@@ -5,6 +5,7 @@ All retries are here. httpx cannot interrupt a wait, so a cancellable request ha
 
 import functools
 import json
+import os
 import random
 import threading
 import time
@@ -66,6 +67,7 @@ class Nodes:
         self._connections = connections
         self._current = Node(0, urls[0])
         self._votes = dict.fromkeys(urls, Fraction(1))
+        self._lookups: dict[tuple[int, Node], futures.Future[Node]] = {}
         self._revision = 0
         self.timeout = timeout
 
@@ -122,11 +124,12 @@ class Nodes:
         attempts: dict[str, futures.Future[httpx.Response]] = {}
         while (left := end - time.monotonic()) > 0:
             node = self._current
-            limits = httpx.Timeout(min(left, share), connect=min(left, timeout / 3))
             content = body() if callable(body) else body
             try:
                 http = self._connections.pool()
-                node = self._resolved(node, check)
+                node = self._resolved(node, min(left, timeout / 3), check)
+                left = max(end - time.monotonic(), _CHECK_PERIOD)
+                limits = httpx.Timeout(min(left, share), connect=min(left, timeout / 3))
                 headers[_REVISION] = str(self._revision)
                 request = http.build_request(
                     method,
@@ -188,15 +191,10 @@ class Nodes:
                 replace(node, addresses=rest) if rest else Node(after, self._urls[after])
             )
 
-    def _resolved(self, node: Node, check: Callable[[], None] | None) -> Node:
+    def _resolved(self, node: Node, limit: float, check: Callable[[], None] | None) -> Node:
         if node.addresses or not self._resolves:
             return node
-        if check:
-            lookup = _in_thread(node.resolved)
-            while not futures.wait([lookup], _CHECK_PERIOD).done:
-                self._connections.check_open()
-                check()
-        found = lookup.result() if check else node.resolved()
+        found = self._look_up(node, limit, check) if node.has_host_name else node.resolved()
         for address in found.addresses:
             self._votes[replace(node, addresses=(address,)).name] = Fraction(
                 1, len(found.addresses)
@@ -204,6 +202,29 @@ class Nodes:
         if self._current == node:
             self._current = found
         return found
+
+    def _look_up(self, node: Node, limit: float, check: Callable[[], None] | None) -> Node:
+        """Resolves a name in a thread, because `getaddrinfo` has no timeout.
+
+        A lookup that is given up serves the next attempt, so each name has only one at a time.
+        """
+        # A fork does not copy the thread.
+        key = (os.getpid(), node)
+        if (lookup := self._lookups.get(key)) is None:
+            try:
+                lookup = self._lookups[key] = _in_thread(node.resolved)
+            except RuntimeError:
+                # Python starts no thread while it exits.
+                return node.resolved()
+        end = time.monotonic() + limit
+        while not futures.wait([lookup], _CHECK_PERIOD).done:
+            self._connections.check_open()
+            if check:
+                check()
+            if time.monotonic() >= end:
+                raise httpx.ConnectTimeout("the name server did not answer in time")
+        self._lookups.pop(key, None)
+        return lookup.result()
 
     def _refusal_of_token(self, failures: Mapping[str, Exception]) -> Error | None:
         """Returns the refusal if most nodes agree on it, or if no other node answers.
