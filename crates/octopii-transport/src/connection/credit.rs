@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 use crate::congestion::link_shares::LinkShares;
@@ -51,6 +51,9 @@ pub(crate) struct FlowCredit {
     /// Total length of those that it is reading now.
     awaited_bytes: AtomicU64,
     send_window: u64,
+    /// Held by each write, and exclusively while quinn's send window includes a reserve. Otherwise,
+    /// a transfer on another thread could take the reserve, or another write could withdraw it.
+    window_lock: RwLock<()>,
     unread: Mutex<UnreadBytes>,
     freed: Notify,
     /// Number of transfers that this node can write to.
@@ -138,6 +141,7 @@ impl FlowCredit {
             request_bytes: AtomicU64::new(0),
             awaited_bytes: AtomicU64::new(0),
             send_window,
+            window_lock: RwLock::new(()),
             unread: Mutex::new(UnreadBytes {
                 streams: BTreeMap::new(),
                 floor: u64::MAX,
@@ -300,14 +304,30 @@ impl SendAccount {
         }
     }
 
+    /// Returns whether this node has opened the stream.
+    pub(crate) fn is_own(&self, id: quinn::StreamId) -> bool {
+        id.initiator() == self.credit.quic.side()
+    }
+
+    pub(crate) async fn connection_closed(&self) {
+        self.credit.quic.closed().await;
+    }
+
+    /// Runs `write` with the part of the send window that every stream can use.
+    pub(crate) fn without_reserve<T>(&self, write: impl FnOnce() -> T) -> T {
+        let _shared = self.credit.window_lock.read();
+        write()
+    }
+
     /// Runs `write` with the part of the send window that the content of transfers cannot use.
     pub(crate) fn with_reserve<T>(&self, write: impl FnOnce() -> T) -> T {
-        let FlowCredit { quic, send_window, .. } = &*self.credit;
+        let FlowCredit { quic, send_window, window_lock, .. } = &*self.credit;
         let left_to_others = match (self.is_urgent, self.is_bulk) {
             (true, _) => 0,
             (false, false) => send_window / 8,
             (false, true) => send_window / 16 * 3,
         };
+        let _exclusive = window_lock.write();
         quic.set_send_window(send_window - left_to_others);
         let written = write();
         quic.set_send_window(shared_send_window(*send_window));

@@ -80,6 +80,24 @@ async fn unread_streams_stop_no_other_stream() {
     pass(&connection, StreamKind::Tree, &mut acceptors[2], 20_000).await;
 }
 
+/// The reader keeps the stream, so it reports no room.
+#[simulated]
+async fn write_that_waits_for_room_ends_with_its_stream_or_its_connection() {
+    let (a, _b, connection) = connected(Limits { stream_window: 2 << 20, ..small_windows() }).await;
+    let mut acceptor = a.acceptor(StreamKind::Message).unwrap();
+    for is_stopped in [true, false] {
+        let (mut send, _recv) = connection.open(StreamKind::Message).await.unwrap();
+        let mut incoming = acceptor.accept().await.unwrap();
+        let ending = async {
+            tokio::time::sleep(Duration::from_millis(2500)).await;
+            if is_stopped { incoming.recv.stop(7) } else { incoming.connection.close("") }
+        };
+        let writing = timeout(SOON, send.write_chunk(vec![0; 4 << 20].into()));
+        let error = tokio::join!(writing, ending).0.unwrap().unwrap_err();
+        assert_eq!(matches!(error, StreamError::Stopped(7)), is_stopped, "{error}");
+    }
+}
+
 #[simulated]
 async fn unread_messages_leave_window_for_transfers_and_streams_for_calls() {
     let limits = small_windows();

@@ -4,10 +4,12 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use super::{ABANDONED, StreamError, code_of, lost, write_error};
 use crate::congestion::link_shares::{Grant, SMALL_WRITE, WriteSize, WriteTurn};
@@ -18,6 +20,9 @@ use crate::connection::credit::SendAccount;
 /// their order: those of consensus above, and the others below. Small writes have quinn's default,
 /// so most streams need no change.
 const LARGE_PRIORITIES: u32 = 1 << 20;
+
+/// Interval at which a waiting write checks whether the peer has stopped its stream.
+const STOP_CHECK: Duration = Duration::from_secs(1);
 
 /// Dropping this before [`finish`](Self::finish) resets the stream.
 #[derive(Debug)]
@@ -210,10 +215,13 @@ impl QuicSend {
 
         let mut write =
             |parts: &mut [Bytes]| pin!(self.inner.write_chunks(parts)).poll(cx).map_ok(|w| w.bytes);
-        let reserve = self.account.as_ref().filter(|_| self.class != WriteClass::TransferContent);
-        let mut write = |parts: &mut [Bytes]| match (write(parts), reserve) {
-            (Poll::Pending, Some(account)) => account.with_reserve(|| write(parts)),
-            (written, _) => written,
+        let has_reserve = self.class != WriteClass::TransferContent;
+        let mut write = |parts: &mut [Bytes]| {
+            let Some(account) = &self.account else { return write(parts) };
+            match account.without_reserve(|| write(parts)) {
+                Poll::Pending if has_reserve => account.with_reserve(|| write(parts)),
+                written => written,
+            }
         };
         if total_len(data) <= max {
             return write(data);
@@ -231,18 +239,19 @@ impl QuicSend {
         tokio::select! {
             biased;
             () = account.wait_for_room() => return Ok(()),
-            _ = self.inner.stopped() => {}
+            () = until_useless(&mut self.inner, account) => {}
         }
         Err(self.reason_of_end().await)
     }
 
     /// Waits until the link has room, or until writing is useless.
     async fn wait_for_turn(&mut self, grant: oneshot::Receiver<u64>) -> Result<u64, StreamError> {
+        let account = self.account.as_ref().expect("the account has made the request");
         self.link_wait = LinkWait::Unfinished;
         let granted = tokio::select! {
             biased;
             Ok(len) = grant => Some(len),
-            _ = self.inner.stopped() => None,
+            () = until_useless(&mut self.inner, account) => None,
         };
         self.link_wait = LinkWait::Finished;
         match granted {
@@ -296,6 +305,22 @@ impl QuicSend {
             Err(quinn::StoppedError::ZeroRttRejected) => {
                 Err(StreamError::ConnectionLost("0-RTT rejected".into()))
             }
+        }
+    }
+}
+
+/// Waits until the peer has stopped the stream, or the connection is lost.
+///
+/// quinn's `stopped` allocates an entry that only the peer's stop, a delivered end or the close of
+/// the connection frees. A cancelled call resets the stream that it has opened, and would leave
+/// that entry behind. Such a stream therefore checks for a stop with an empty write.
+async fn until_useless(stream: &mut quinn::SendStream, account: &SendAccount) {
+    if !account.is_own(stream.id()) {
+        return drop(stream.stopped().await);
+    }
+    while timeout(STOP_CHECK, account.connection_closed()).await.is_err() {
+        if let Some(Err(_)) = stream.write(&[]).now_or_never() {
+            return;
         }
     }
 }
