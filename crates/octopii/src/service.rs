@@ -324,7 +324,8 @@ async fn add_caller(
             tracing::debug!("cannot ask a joining node which port it listens on: {status}");
         }
     }
-    consensus.add_learner(context.peer.node_id, addr).await.map_err(|error| {
+    let change = LeaderChange::AddLearner { id: context.peer.node_id, addr: addr.into() };
+    consensus.change_for_client(change, StateLoss::Refused).await.map_err(|error| {
         let mut status = change_status(error);
         if addr != context.remote_addr {
             status.message += &format!(

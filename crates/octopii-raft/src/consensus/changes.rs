@@ -1,7 +1,10 @@
 //! Changes of the members and of the leader.
 
+use std::time::Duration;
+
 use octopii_macros::compile_once;
 use octopii_rpc::Status;
+use octopii_rpc::internal::Cause;
 use octopii_transport::{Address, NodeId};
 
 use super::Consensus;
@@ -9,10 +12,13 @@ use crate::consensus::request::leader_client::{LeaderAnswer, LeaderRequest};
 use crate::error::ConsensusError;
 use crate::network::message::{MembershipChange, StateLoss};
 
+/// Pause before a change is repeated, if the node that it concerns does not answer.
+const PAUSE: Duration = Duration::from_millis(500);
+
 impl Consensus {
     /// Adds the node at `addr` as a learner, which receives the log but does not vote. `addr` is an
-    /// IP address or a host name, with a port. The node must be running and must not belong to
-    /// another cluster.
+    /// IP address or a host name, with a port. The node must not belong to another cluster, and
+    /// must answer within [`request_timeout`](crate::RaftConfig::request_timeout).
     ///
     /// Returns when the change is committed; the learner catches up later. Works on every member.
     /// Succeeds if the learner was added before.
@@ -88,10 +94,22 @@ impl Consensus {
         }
     }
 
+    /// Makes a change, and repeats it while its node can be starting.
+    #[compile_once]
     async fn change(&self, change: MembershipChange) -> Result<(), ConsensusError> {
-        match self.request_change(change, StateLoss::Refused).await? {
-            LeaderAnswer::Delayed(_, reason) => Err(ConsensusError::Refused(reason)),
-            _ => Ok(()),
+        let executor = self.inner.leader.network.endpoint.executor();
+        let end = executor.deadline(self.inner.config.request_timeout);
+        loop {
+            let begun = executor.now();
+            let answer = self.request_change(change.clone(), StateLoss::Refused).await?;
+            let LeaderAnswer::Delayed(cause, reason) = answer else { return Ok(()) };
+
+            let now = executor.now();
+            let has_time = now + PAUSE + (now - begun) < end;
+            if cause != Cause::NodeSilent || !has_time {
+                return Err(ConsensusError::Refused(reason));
+            }
+            executor.sleep(PAUSE).await;
         }
     }
 

@@ -19,6 +19,8 @@ pub enum Cause {
     NoSpace,
     /// The new voter lacks entries of the log.
     LearnerBehind,
+    /// The node that a change of the members concerns does not answer. It can be starting.
+    NodeSilent,
     /// The new voters lack a version of a release.
     MissingCopies,
     /// No remaining voter has applied enough of the log to be compared with the leader.
@@ -30,13 +32,14 @@ pub enum Cause {
 }
 
 impl Cause {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::TooLarge,
         Self::NotServing,
         Self::NoQuorum,
         Self::Unreadable,
         Self::NoSpace,
         Self::LearnerBehind,
+        Self::NodeSilent,
         Self::MissingCopies,
         Self::Unconfirmed,
         Self::TokenRevoked,
@@ -51,6 +54,7 @@ impl Cause {
             Self::Unreadable => b"octopii.unreadable",
             Self::NoSpace => b"octopii.no_space",
             Self::LearnerBehind => b"octopii.learner_behind",
+            Self::NodeSilent => b"octopii.node_silent",
             Self::MissingCopies => b"octopii.missing_copies",
             Self::Unconfirmed => b"octopii.unconfirmed",
             Self::TokenRevoked => b"octopii.token_revoked",

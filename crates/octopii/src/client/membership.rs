@@ -45,8 +45,8 @@ impl Client {
 
     /// Changes the membership. Requires the role `operator` or `member`.
     ///
-    /// A change of the voters waits until the new ones have caught up, within the timeout of this
-    /// client. It logs a warning with the cause of such a wait.
+    /// Within the timeout of this client, a change waits until its node answers, and until new
+    /// voters have caught up. It logs a warning with the cause of such a wait.
     #[compile_once]
     pub async fn change_membership(&self, change: &MembershipChange) -> Result<(), Status> {
         self.change_members(change, IfUnconfirmed::Retry).await
@@ -87,7 +87,7 @@ impl Client {
     }
 
     /// Repeats a change while it is refused only because the `learner` or another member is
-    /// catching up. The leader waits for a few seconds at most.
+    /// starting or catching up. The leader waits for a few seconds at most.
     async fn ask_until_caught_up(
         &self,
         end: Instant,
@@ -108,6 +108,7 @@ impl Client {
                 Some(Cause::Unconfirmed) if rule == IfUnconfirmed::Retry => {
                     PAUSE + (self.executor().now() - begun)
                 }
+                Some(Cause::NodeSilent) => PAUSE + (self.executor().now() - begun),
                 Some(Cause::LearnerBehind) => PAUSE,
                 // A removal adds no voter, and the remaining voters have had time to copy.
                 Some(Cause::MissingCopies) if learner.is_some() => PAUSE,

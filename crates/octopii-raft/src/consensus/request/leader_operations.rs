@@ -129,12 +129,12 @@ impl LeaderOperations {
             MembershipChange::AddLearner { id, addr } => {
                 match self.find(id, addr, deadline).await {
                     Ok(member) => self.add_learner(id, member).await,
-                    Err(reason) => AttemptResult::Refused(reason),
+                    Err(refusal) => refusal,
                 }
             }
             MembershipChange::Move { id, addr } => match self.find(id, addr, deadline).await {
                 Ok(member) => self.move_member(id, member).await,
-                Err(reason) => AttemptResult::Refused(reason),
+                Err(refusal) => refusal,
             },
             MembershipChange::Promote { id } => self.promote(id, usize::MAX, deadline).await,
             MembershipChange::PromoteIfNeeded { id } => {
@@ -148,31 +148,42 @@ impl LeaderOperations {
 
     /// Checks that node `id` answers at `addr`, that it has not lost the log of a member, and that
     /// it has no log of another cluster.
-    async fn find(&self, id: NodeId, addr: Address, deadline: Instant) -> Result<Member, String> {
+    async fn find(
+        &self,
+        id: NodeId,
+        addr: Address,
+        deadline: Instant,
+    ) -> Result<Member, AttemptResult<()>> {
         // A host name must be resolved first, which takes longer.
         let hello_timeout =
             if addr.host().is_some() { 3 * message::HELLO_TIMEOUT } else { message::HELLO_TIMEOUT };
-        let end = deadline.min(Instant::now() + hello_timeout.max(4 * self.network.patience()));
+        // The rest of the time is for the commit of the change, or for the refusal to arrive.
+        let limit = deadline.saturating_duration_since(Instant::now()) * 3 / 4;
+        let end = Instant::now() + limit.min(hello_timeout.max(4 * self.network.patience()));
         // The connection can still lead to a dead node that had this address.
         let _ = timeout_at(end, self.network.redial_if_silent(&addr)).await;
         let wait = end.saturating_duration_since(Instant::now());
+        let no_answer = |reason| format!("node {id} does not answer at {addr}: {reason}");
         let hello = match self.hello(id, &addr, wait).await {
             Ok(hello) => hello,
             Err(HelloError::OtherNode(found)) => {
-                return Err(format!(
+                return Err(AttemptResult::Refused(format!(
                     "node {found} answers at {addr} instead of node {id}: correct the id or the address"
-                ));
+                )));
             }
             Err(HelloError::NoAnswer(reason)) => {
-                return Err(format!("node {id} does not answer at {addr}: {reason}"));
+                return Err(AttemptResult::Delayed(Cause::NodeSilent, no_answer(reason)));
+            }
+            Err(HelloError::Unusable(reason)) => {
+                return Err(AttemptResult::Refused(no_answer(reason)));
             }
         };
         if self.local.member(id).is_some_and(|known| known.incarnation != hello.incarnation) {
-            return Err(format!(
+            return Err(AttemptResult::Refused(format!(
                 "node {id} is a member already, but with a different data directory: start the \
                  new node under a new id, add and promote it, then remove node {id}. To keep the \
                  id, remove node {id} first"
-            ));
+            )));
         }
         // Entries of two clusters can have the same position and leader, so the node would keep
         // foreign ones.
@@ -180,10 +191,10 @@ impl LeaderOperations {
             && hello.has_membership
             && hello.is_same_sender != Some(true)
         {
-            return Err(format!(
+            return Err(AttemptResult::Refused(format!(
                 "node {id} has old data, from this or another cluster: start it with an empty data \
                  directory and without initial members"
-            ));
+            )));
         }
         Ok(Member { addr, incarnation: hello.incarnation })
     }
@@ -267,8 +278,13 @@ impl LeaderOperations {
             Ok(Err(ConnectError::WrongNode { found, .. })) => {
                 return Err(HelloError::OtherNode(found));
             }
+            Ok(Err(
+                e @ (ConnectError::NotTrusted { .. }
+                | ConnectError::WireVersion(_)
+                | ConnectError::InvalidAddress { .. }),
+            )) => return Err(HelloError::Unusable(e.to_string())),
             Ok(Err(e)) => return Err(no_answer(e.to_string())),
-            Err(_) => return Err(no_answer(format!("no connection within {deadline:?}"))),
+            Err(_) => return Err(no_answer("no connection in time".to_owned())),
         };
         let request = wire::encode(&HelloRequest { from_incarnation: self.local.incarnation });
         let left = end.saturating_duration_since(Instant::now());
@@ -385,6 +401,8 @@ pub(crate) enum HelloError {
     OtherNode(NodeId),
     /// No node answered. Contains the error.
     NoAnswer(String),
+    /// No later attempt can connect either. Contains the error.
+    Unusable(String),
 }
 
 /// Pause between attempts to write an entry for a membership change.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use octopii_rpc::Code;
 use octopii_rpc::internal::Cause;
 use octopii_transport::NodeId;
 use octopii_transport::internal::WorkClass;
@@ -309,5 +310,13 @@ impl LeaderOperations {
 }
 
 fn refuse_vote(fault: &UnfitMember) -> AttemptResult<()> {
-    AttemptResult::Refused(format!("{fault}, so it cannot vote: see `octopii cluster status`"))
+    let reason = format!("{fault}, so it cannot vote: see `octopii cluster status`");
+    match fault {
+        UnfitMember::NotWorking { status, .. }
+            if matches!(status.code, Code::Unavailable | Code::DeadlineExceeded) =>
+        {
+            AttemptResult::Delayed(Cause::NodeSilent, reason)
+        }
+        _ => AttemptResult::Refused(reason),
+    }
 }

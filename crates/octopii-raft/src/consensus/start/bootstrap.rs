@@ -140,7 +140,9 @@ async fn send_hellos(
             Err(HelloError::OtherNode(found)) => {
                 return Err(BootstrapError::WrongNode { addr: addr.clone(), expected, found });
             }
-            Err(HelloError::NoAnswer(reason)) => add_missing(expected, addr, reason),
+            Err(HelloError::NoAnswer(reason) | HelloError::Unusable(reason)) => {
+                add_missing(expected, addr, reason);
+            }
         }
     }
     Ok((answers, missing))
