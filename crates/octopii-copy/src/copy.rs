@@ -19,7 +19,6 @@ use futures_util::{FutureExt, StreamExt};
 use octopii_ssh::internal::{Error, ErrorKind, STOPPED_AT_START, StopSignal};
 use octopii_transfer::internal::WORTH_A_CHAIN;
 use octopii_transfer::{TransferError, display_path};
-use octopii_transport::ConnectError;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -123,7 +122,7 @@ impl<'a> Scheduler<'a> {
             on_counted: &|_, _| {},
             on_recorded: &|_, _| {},
             ledger: RefCell::new(OutcomeLedger::new(job.plan, names)),
-            grouper: DestinationGrouper::new(peers.len()),
+            grouper: DestinationGrouper::new(peers.len(), job.plan.options.quorum()),
             peers,
             locks: OwnLocks::default(),
             due,
@@ -242,25 +241,17 @@ impl<'a> Scheduler<'a> {
                 continue;
             }
 
-            match self.resolve(at).await {
-                Ok(peers) if self.others.is_empty() => lane.advance(next, &peers[0]).await,
-                Ok(peers) => {
-                    let record = |_, outcome| self.record(at, next, outcome);
-                    self.transfer(item, &peers, TransferKind::Item, &record).await;
-                }
+            if !self.others.is_empty() {
+                let peers = Vec::from_iter([&self.peers[at]].into_iter().chain(&self.others));
+                let outcome = pull::from_any(self.job, item, &peers).boxed_local().await;
+                self.record(at, next, outcome);
+                continue;
+            }
+            match self.peers[at].resolve(self.job.node).await {
+                Ok(addr) => lane.advance(next, &(name.clone(), addr)).await,
                 Err(error) => self.record(at, next, Outcome::of_error(item, &name, error.into())),
             }
         }
-    }
-
-    /// Returns the addresses of a peer and of the `others`. Fails if none has one.
-    async fn resolve(&self, at: usize) -> Result<Vec<Reached>, ConnectError> {
-        let resolve = async |peer: &Peer| Ok((peer.name(), peer.resolve(self.job.node).await?));
-        let all = join_all([&self.peers[at]].into_iter().chain(&self.others).map(resolve)).await;
-        if all.iter().any(Result::is_ok) {
-            return Ok(all.into_iter().flatten().collect());
-        }
-        all.into_iter().collect()
     }
 
     /// Copies one item. Repeats a sent directory as long as its lock can end by itself.

@@ -2,13 +2,19 @@
 
 pub(crate) mod groups;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use octopii_files::internal::FileNode;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use octopii_files::internal::{FileNode, HEAD_START};
 use octopii_ssh::internal::{PeerName, RemoteHost, SILENCE, Session};
 use octopii_transfer::TransferPlan;
 use octopii_transport::{Address, ConnectError};
+use tokio::time::{Instant, timeout_at};
+
+use crate::report::Reached;
 
 /// Time in which the remote side of a lost login gives up, and exits.
 const ORPHAN_LIFETIME: Duration = SILENCE.saturating_add(Duration::from_secs(5));
@@ -29,6 +35,14 @@ pub enum Peer {
     Host(RemoteHost),
     /// A running node, after its name in the output.
     Node(PeerName, Address),
+}
+
+/// Several peers, of which one is enough.
+pub(crate) struct Candidates {
+    /// Has at least one peer.
+    pub(crate) reached: Vec<Reached>,
+    /// The host names that have not answered yet.
+    pub(crate) silent: Vec<Address>,
 }
 
 impl<'a> Peers<'a> {
@@ -109,6 +123,37 @@ impl Peer {
             },
             Self::Node(_, address) => node.resolve(address).await,
         }
+    }
+
+    /// Resolves the `peers`. As soon as one has an address, the others have only their head start.
+    /// Fails if none has an address.
+    pub(crate) async fn resolve_some(
+        peers: &[&Self],
+        node: &FileNode,
+    ) -> Result<Candidates, ConnectError> {
+        let end = Instant::now() + HEAD_START;
+        let resolve = async |at: usize| (at, peers[at].resolve(node).await);
+        let mut resolving = FuturesUnordered::from_iter((0..peers.len()).map(resolve));
+        let mut results = BTreeMap::new();
+        while !results.values().any(Result::is_ok) {
+            let Some((at, result)) = resolving.next().await else {
+                return Err(results.into_values().find_map(Result::err).expect("there is a peer"));
+            };
+            results.insert(at, result);
+        }
+        while let Ok(Some((at, result))) = timeout_at(end, resolving.next()).await {
+            results.insert(at, result);
+        }
+
+        let mut candidates = Candidates { reached: Vec::new(), silent: Vec::new() };
+        for (at, peer) in peers.iter().enumerate() {
+            match (results.get(&at), peer) {
+                (Some(Ok(addr)), _) => candidates.reached.push((peer.name(), *addr)),
+                (None, Self::Node(_, address)) => candidates.silent.push(address.clone()),
+                _ => {}
+            }
+        }
+        Ok(candidates)
     }
 }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use octopii_files::internal::{Fetch, FetchError, Fetched};
 use octopii_ssh::internal::{Error, PeerName};
 use octopii_transfer::{AckLevel, FailureCode, TransferError, TransferPlan, encode_name};
+use octopii_transport::Address;
 use octopii_vfs::internal::check_creatable;
 use tokio::io::stdout;
 
@@ -15,14 +16,34 @@ use crate::event::{Event, TransferKind};
 use crate::job::CopyJob;
 use crate::outcome::directory::DirectoryReport;
 use crate::outcome::{Cause, Content, FileReport, Outcome, Skipped};
+use crate::peer::Peer;
 use crate::plan::{Item, ItemKind};
 use crate::report::{Reached, TransferReporter};
 
-/// Fetches the item. Only a digest has several `peers`. The future is large.
+/// Fetches the item. The future is large.
 pub(crate) async fn item(
     job: CopyJob<'_>,
     item: &Item,
     peers: &[Reached],
+    kind: TransferKind,
+) -> Outcome {
+    fetch(job, item, peers, &[], kind).await
+}
+
+/// Fetches a digest from the first of the `peers` that has it.
+pub(crate) async fn from_any(job: CopyJob<'_>, item: &Item, peers: &[&Peer]) -> Outcome {
+    match Peer::resolve_some(peers, job.node).await {
+        Ok(found) => fetch(job, item, &found.reached, &found.silent, TransferKind::Item).await,
+        Err(error) => Outcome::of_error(item, &peers[0].name(), error.into()),
+    }
+}
+
+/// Only a digest has several `peers`, and `silent` ones that it asks last.
+async fn fetch(
+    job: CopyJob<'_>,
+    item: &Item,
+    peers: &[Reached],
+    silent: &[Address],
     kind: TransferKind,
 ) -> Outcome {
     let mut options = item.options.clone();
@@ -30,7 +51,7 @@ pub(crate) async fn item(
     let named = named_as_typed(item, peers);
     let reporter = TransferReporter::begin(job, &place::name_of(item), &named, kind, &mut options);
 
-    let fetched = request(job, item, peers, place.as_ref(), options).dial_once().await;
+    let fetched = request(job, item, peers, silent, place.as_ref(), options).dial_once().await;
     let fetched = fetched.or_else(FetchError::into_fetched);
     let sender = fetched.as_ref().map_or(peers[0].1, |fetched| fetched.peer);
     let name = named.iter().find(|(_, addr)| *addr == sender).map(|(name, _)| name.clone());
@@ -78,10 +99,11 @@ fn request(
     job: CopyJob<'_>,
     item: &Item,
     peers: &[Reached],
+    silent: &[Address],
     place: Option<&LocalPlace>,
     options: TransferPlan,
 ) -> Fetch {
-    let addresses = peers.iter().map(|(_, addr)| *addr);
+    let addresses = peers.iter().map(|(_, addr)| Address::from(addr)).chain(silent.iter().cloned());
     let path = encode_name(&item.path);
     let fetch = match (&item.kind, place.map(|place| &place.destination)) {
         (ItemKind::Digest(digest), Some(to)) => job.node.fetch_digest(*digest, addresses, to),

@@ -96,7 +96,9 @@ async fn transfer(
     let results = loop {
         tokio::select! {
             biased;
-            Some((addr, result)) = early_results.recv() => on_answer(addr, Answer::Sent(result)),
+            Some((address, result)) = early_results.recv() => {
+                on_answer(address.ip().expect("the peers are resolved"), Answer::Sent(result));
+            }
             results = &mut sending => break results,
         }
     };

@@ -56,7 +56,7 @@ async fn watch_hosts(
     has_started: &Cell<bool>,
 ) -> Result<(), Error> {
     let hosts = session.hosts();
-    let grouper = DestinationGrouper::new(hosts.len());
+    let grouper = DestinationGrouper::new(hosts.len(), None);
     let watches = HostWatches { job, hosts, grouper, absent: Cell::new(0), has_started };
     try_join_all((0..hosts.len()).map(|at| watches.serve(at))).await?;
     session.first_logins().await

@@ -22,7 +22,7 @@ pub mod fuzzing;
 mod link_targets;
 pub(crate) mod list;
 pub(crate) mod message;
-mod peers;
+pub(crate) mod peers;
 pub(crate) mod pull;
 pub(crate) mod receiver;
 pub(crate) mod request;

@@ -7,6 +7,7 @@ pub use crate::fetch::error::FetchError;
 pub use crate::fetch::fuzzing;
 pub use crate::fetch::list::SharedFiles;
 pub use crate::fetch::message::{SharedFile, SharedKind};
+pub use crate::fetch::peers::HEAD_START;
 pub use crate::fetch::request::{Fetch, Fetched};
 pub use crate::fetch::sharing::download::{ContentCheck, Download};
 pub use crate::fetch::sharing::serve::ShareServer;

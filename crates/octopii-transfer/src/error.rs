@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_transport::{AcceptorTaken, ConnectError, StreamError};
+use octopii_transport::{AcceptorTaken, Address, ConnectError, StreamError};
 use rustix::io::Errno;
 
 use crate::TreeReport;
@@ -187,11 +187,13 @@ pub enum TransferError {
     /// that the process can spare.
     ///
     /// The receiver has either the whole chunk or nothing.
-    #[error("{peer} is too far behind the quorum, so its transfer was cancelled: {reason}")]
+    #[error("{address} is too far behind the quorum, so its transfer was cancelled: {reason}")]
     #[non_exhaustive]
     ReplicaBehind {
-        /// Address of the receiver.
+        /// IP address of the receiver, or `0.0.0.0` if its host name has not answered yet.
         peer: SocketAddr,
+        /// Address of the receiver as you gave it.
+        address: Address,
         /// Names the limit, and how to raise it.
         reason: String,
     },

@@ -9,6 +9,7 @@ pub use crate::directory::receiver::stored_files::StoredFiles;
 pub use crate::directory::sender::followed_links::{BrokenLink, FollowedLinks, Link};
 pub use crate::directory::sender::view_error::ViewError;
 pub use crate::fanout::WORTH_A_CHAIN;
+pub use crate::peer_address::PeerAddress;
 pub use crate::plan::copy_links::{CopyLinks, is_unsafe_link};
 pub use crate::plan::missing_disks::MissingDisks;
 pub use crate::plan::precedence::Precedence;

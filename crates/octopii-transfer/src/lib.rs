@@ -77,6 +77,7 @@ mod id;
 pub mod internal;
 mod old_data;
 mod older_peer;
+mod peer_address;
 mod plan;
 mod protocol;
 mod receipt;

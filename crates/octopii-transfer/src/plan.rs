@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_sha256::internal::HashCache;
-use octopii_transport::NodeId;
 use octopii_transport::internal::WorkClass;
+use octopii_transport::{Address, NodeId};
 use octopii_vfs::internal::ChangedDirs;
 
 use self::copy_links::CopyLinks;
@@ -66,7 +66,7 @@ pub(crate) const MAX_LINK_DEST: usize = 4095;
 pub(crate) type OnMixed = Arc<dyn Fn() + Send + Sync>;
 type OnHashed = Arc<dyn Fn(Digest) + Send + Sync>;
 type OnEntry = Arc<dyn Fn(SocketAddr, &Path, &EntryOutcome) + Send + Sync>;
-type OnResult = Arc<dyn Fn(SocketAddr, Result<Receipt, TransferError>) + Send + Sync>;
+type OnResult = Arc<dyn Fn(Address, Result<Receipt, TransferError>) + Send + Sync>;
 type OnPath = Arc<dyn Fn(SocketAddr, &Path) + Send + Sync>;
 pub(crate) type OnArrived = Arc<dyn Fn(&Path, ArrivedFile) + Send + Sync>;
 
@@ -374,11 +374,11 @@ impl TransferPlan {
 
     pub(crate) fn report_result(
         &self,
-        peer: SocketAddr,
+        peer: &Address,
         result: impl FnOnce() -> Result<Receipt, TransferError>,
     ) {
         if let Some(callback) = &self.on_result {
-            callback(peer, result());
+            callback(peer.clone(), result());
         }
     }
 

@@ -11,12 +11,12 @@ pub(crate) mod encoding;
 pub(crate) mod session;
 pub(crate) mod source;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::peer_address::PeerAddress;
 use crate::sender::block_source::{
     ByteStream, SendSource, StoredContent, StoredSource, StreamContent, StreamEnd,
 };
@@ -54,18 +54,22 @@ impl SendOutcome {
     }
 }
 
-/// Sends a chunk to `addr` and waits for the acknowledgement. Must run on the executor of the
+/// Sends a chunk to `peer` and waits for the acknowledgement. Must run on the executor of the
 /// service.
 pub(crate) async fn send(
     shared: Arc<SharedServiceState>,
-    addr: SocketAddr,
+    peer: PeerAddress,
     source: SendSource,
     mut plan: TransferPlan,
 ) -> SendOutcome {
     let started = Instant::now();
-    match StoredSource::open(&shared, source, &mut plan).await {
+    let preparing = async {
+        let stored = StoredSource::open(&shared, source, &mut plan).await?;
+        Ok((stored, peer.resolve(&shared.endpoint, &plan, started).await?))
+    };
+    match preparing.await {
         Err(error) => SendOutcome::failed(error, started.elapsed()),
-        Ok(stored) => {
+        Ok((stored, addr)) => {
             let size = Some(stored.source.size());
             let mut content = StoredContent::new(&shared, stored);
             run(SendSession::new(shared, addr, plan, size, started), &mut content).await
@@ -73,17 +77,19 @@ pub(crate) async fn send(
     }
 }
 
-/// Sends a stream to `addr`, like [`send`].
+/// Sends a stream to `peer`, like [`send`].
 pub(crate) async fn send_stream(
     shared: Arc<SharedServiceState>,
-    addr: SocketAddr,
+    peer: PeerAddress,
     bytes: ByteStream,
     end: StreamEnd,
     plan: TransferPlan,
 ) -> Result<Receipt, TransferError> {
+    let started = Instant::now();
     plan.check()?;
+    let addr = peer.resolve(&shared.endpoint, &plan, started).await?;
     let mut content = StreamContent::new(shared.executor.clone(), bytes, end);
-    run(SendSession::new(shared, addr, plan, None, Instant::now()), &mut content).await.result
+    run(SendSession::new(shared, addr, plan, None, started), &mut content).await.result
 }
 
 async fn run(session: SendSession, content: &mut dyn OutgoingContent) -> SendOutcome {

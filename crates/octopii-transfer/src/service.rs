@@ -26,6 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 use self::source::{ResolvedSource, Source};
 use crate::directory::{self, IncomingTrees, TreePolicy};
 use crate::fanout::unfinished::UnfinishedTransfers;
+use crate::peer_address::PeerAddress;
 use crate::plan::class_of;
 use crate::receiver::delivery::ChunkHandler;
 use crate::receiver::openings::Openings;
@@ -243,17 +244,29 @@ impl Transfer {
         peers: Vec<SocketAddr>,
         plan: TransferPlan,
     ) -> BoxFuture<'_, PeerResults<Receipt>> {
+        self.execute_with_names(source, peers.into_iter().map(PeerAddress::from).collect(), plan)
+    }
+
+    /// Like [`execute`](Self::execute), for peers that can have host names.
+    #[doc(hidden)]
+    pub fn execute_with_names(
+        &self,
+        source: Source,
+        peers: Vec<PeerAddress>,
+        plan: TransferPlan,
+    ) -> BoxFuture<'_, PeerResults<Receipt>> {
         Box::pin(async move {
             let shared = self.sender_for(&plan);
             let invalid = TransferError::InvalidOptions;
             let opened =
                 source.open(&shared, plan.only_directory || plan.dry_run, plan.copy_links).await;
             let error = match (opened, &peers[..]) {
-                (Ok(ResolvedSource::Chunk(chunk)), &[addr])
+                (Ok(ResolvedSource::Chunk(chunk)), [peer])
                     if plan.quorum.is_none() && !plan.archive =>
                 {
+                    let peer = peer.clone();
                     let sending = async move {
-                        Box::pin(sender::send(shared, addr, chunk, plan)).await.result
+                        Box::pin(sender::send(shared, peer, chunk, plan)).await.result
                     };
                     return vec![self.run(Box::pin(sending)).await];
                 }
@@ -261,10 +274,9 @@ impl Transfer {
                     let outcomes = self.distribute(chunk, peers, plan).await;
                     return outcomes.into_iter().map(|outcome| outcome.result).collect();
                 }
-                (Ok(ResolvedSource::Stream(bytes, end)), &[addr]) => {
-                    return vec![
-                        self.run(sender::send_stream(shared, addr, bytes, end, plan)).await,
-                    ];
+                (Ok(ResolvedSource::Stream(bytes, end)), [peer]) => {
+                    let sending = sender::send_stream(shared, peer.clone(), bytes, end, plan);
+                    return vec![self.run(sending).await];
                 }
                 (Ok(ResolvedSource::Directory(dir)), _) if plan.quorum.is_none() => {
                     let count = peers.len();
@@ -297,12 +309,24 @@ impl Transfer {
         peers: Vec<SocketAddr>,
         plan: TransferPlan,
     ) -> BoxFuture<'_, PeerResults<bool>> {
+        let peers = peers.into_iter().map(PeerAddress::from).collect();
+        self.would_execute_with_names(source, peers, plan)
+    }
+
+    /// Like [`would_execute`](Self::would_execute), for peers that can have host names.
+    #[doc(hidden)]
+    pub fn would_execute_with_names(
+        &self,
+        source: Source,
+        peers: Vec<PeerAddress>,
+        plan: TransferPlan,
+    ) -> BoxFuture<'_, PeerResults<bool>> {
         Box::pin(async move {
             let error =
                 match source.open(&self.shared(), plan.only_directory, plan.copy_links).await {
                     Ok(ResolvedSource::Chunk(chunk)) => {
-                        let ask = |addr| {
-                            self.run(would_send(self.shared(), addr, chunk.clone(), plan.clone()))
+                        let ask = |peer| {
+                            self.run(would_send(self.shared(), peer, chunk.clone(), plan.clone()))
                         };
                         return join_all(peers.into_iter().map(ask)).await;
                     }

@@ -16,6 +16,7 @@ use octopii_vfs::{FileHandle, LockGuard, Vfs, VfsLayer};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use crate::peer_address::PeerAddress;
 use crate::protocol::abort::AbortFlag;
 use crate::recent_addresses::RecentAddresses;
 use crate::reconnect::Reconnect;
@@ -127,8 +128,6 @@ pub(crate) struct SharedServiceState {
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) options: Arc<TransferOptions>,
     pub(crate) tracker: TransferTracker,
-    /// Relays that have not answered a dial.
-    pub(crate) silent_relays: Arc<RecentAddresses<()>>,
     /// Peers that could not relay a chunk to each other, or only slowly, with its size.
     pub(crate) direct_peers: Arc<RecentAddresses<u64>>,
     /// The peers of a distribution in which a further upload has not raised the rate.
@@ -160,7 +159,6 @@ impl SharedServiceState {
             vfs: Arc::new(OptionalDirSync(vfs)),
             options: Arc::new(options),
             tracker: TransferTracker::default(),
-            silent_relays: Arc::default(),
             direct_peers: Arc::default(),
             behind_full_uplink: Arc::default(),
             stragglers: Arc::default(),
@@ -233,8 +231,8 @@ impl SharedServiceState {
 
     /// Returns whether a peer holds up a distribution now. One that has recovered soon counts as
     /// healthy again.
-    pub(crate) fn is_straggler(&self, addr: SocketAddr) -> bool {
-        self.stragglers.get(addr).is_some_and(|seen| seen.elapsed() < Duration::from_secs(2))
+    pub(crate) fn is_straggler(&self, peer: &PeerAddress) -> bool {
+        self.stragglers.get(peer).is_some_and(|seen| seen.elapsed() < Duration::from_secs(2))
     }
 
     pub(crate) fn has_carriers(&self) -> bool {

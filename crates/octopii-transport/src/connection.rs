@@ -75,6 +75,8 @@ pub(crate) struct ConnectionState {
     instance: AtomicU64,
     /// The connection is in doubt while it has received fewer bytes than this.
     doubted_below: watch::Sender<u64>,
+    /// The peer counts as silent while the connection has received fewer bytes than this.
+    silent_below: AtomicU64,
     /// Held by the caller that dials in place of a connection in doubt.
     pub(crate) redialling: tokio::sync::Mutex<()>,
     /// Index behind the last stream of the peer that can have started a call.
@@ -160,6 +162,7 @@ impl Connection {
             assumed_streams: limits.streams_per_connection,
             instance: AtomicU64::new(0),
             doubted_below: watch::Sender::new(0),
+            silent_below: AtomicU64::new(0),
             redialling: tokio::sync::Mutex::default(),
             first_unserved: AtomicU64::new(0),
             queues: Default::default(),
@@ -466,6 +469,17 @@ impl Connection {
     pub(crate) fn doubt(&self) {
         let next = self.stats().bytes_received + 1;
         self.state.doubted_below.send_modify(|limit| *limit = next.max(*limit));
+    }
+
+    /// Records that a caller has waited in vain. Unlike a doubt, that interrupts no other caller.
+    pub(crate) fn mark_silent(&self) {
+        self.state.silent_below.store(self.stats().bytes_received + 1, Ordering::Relaxed);
+    }
+
+    /// Returns whether no datagram has arrived since [`mark_silent`](Self::mark_silent).
+    pub(crate) fn is_silent(&self) -> bool {
+        let limit = self.state.silent_below.load(Ordering::Relaxed);
+        limit > 0 && self.stats().bytes_received < limit
     }
 
     pub(crate) fn doubt_for_ever(&self) {

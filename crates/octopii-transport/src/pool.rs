@@ -1,5 +1,6 @@
 //! Pool of connections, with one live connection per peer address. Concurrent callers share one
-//! dial, and failed dials have a jittered backoff.
+//! dial, and failed dials have a jittered backoff. The pool remembers which peers are unreachable,
+//! so that callers with a choice do not wait for them again.
 //!
 //! Two nodes share one connection, except over TCP. A node dials from its listening port, so the
 //! peer can use the same connection for its own calls. If both dial at once, they keep the
@@ -40,6 +41,9 @@ pub(crate) trait Dialer: Send + Sync + 'static {
 /// Wait after a failed dial or look-up.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
+/// Time for which a peer counts as unreachable, if nobody dials it again.
+const UNREACHABLE_FOR: Duration = Duration::from_secs(120);
+
 #[derive(Debug)]
 pub(crate) struct ConnectionPool {
     executor: Executor,
@@ -65,7 +69,7 @@ enum PoolEntry {
         task: AbortHandle,
         failures: u32,
     },
-    /// The last dial failed. The next one may start at `retry_at`.
+    /// The last dial failed, or the connection timed out. The next dial may start at `retry_at`.
     Failed {
         error: ConnectError,
         failures: u32,
@@ -117,11 +121,47 @@ impl ConnectionPool {
         self.adopted.notify_waiters();
     }
 
-    /// Removes a closed connection.
+    /// Removes a closed connection. If it has timed out, its peer counts as unreachable.
     pub(crate) fn remove(&self, gone: &Connection) {
+        let has_timed_out = gone.quic().close_reason() == Some(quinn::ConnectionError::TimedOut);
         let gone = gone.quic().stable_id();
+        let is_gone = |_: &SocketAddr, link: &mut PoolEntry| matches!(link, PoolEntry::Live(c) if c.quic().stable_id() == gone);
         let mut links = self.links.lock();
-        links.retain(|_, link| !matches!(link, PoolEntry::Live(c) if c.quic().stable_id() == gone));
+        let removed = Vec::from_iter(links.extract_if(.., is_gone));
+        if has_timed_out {
+            make_room(&mut links);
+            for (addr, _) in removed {
+                let error = ConnectError::Unreachable(addr);
+                links.insert(
+                    addr,
+                    PoolEntry::Failed { error, failures: 1, retry_at: Instant::now() },
+                );
+            }
+        }
+    }
+
+    /// Returns whether `addr` has not answered since it last failed to.
+    pub(crate) fn is_unreachable(&self, addr: SocketAddr) -> bool {
+        match self.links.lock().get(&addr) {
+            Some(PoolEntry::Live(connection)) => connection.is_silent(),
+            Some(PoolEntry::Dialling { failures, .. }) => *failures > 0,
+            Some(PoolEntry::Failed { retry_at, .. }) => retry_at.elapsed() < UNREACHABLE_FOR,
+            None => false,
+        }
+    }
+
+    /// Lets `addr` count as unreachable until it answers, without waiting for a timeout.
+    pub(crate) fn mark_unreachable(&self, addr: SocketAddr) {
+        match self.links.lock().get_mut(&addr) {
+            Some(PoolEntry::Live(connection)) => connection.mark_silent(),
+            Some(PoolEntry::Dialling { failures, .. }) => *failures = (*failures).max(1),
+            Some(PoolEntry::Failed { .. }) | None => {}
+        }
+    }
+
+    /// Starts a dial of `addr`, unless it has a connection, a dial or a backoff.
+    pub(crate) fn probe<D: Dialer>(self: &Arc<Self>, dialer: &Arc<D>, addr: SocketAddr) {
+        self.link(dialer, addr);
     }
 
     /// Returns the live connection to `addr`, if any.
@@ -206,12 +246,7 @@ impl ConnectionPool {
             Some(PoolEntry::Failed { failures, .. }) => *failures,
             Some(PoolEntry::Live(_)) | None => 0,
         };
-        if links.len() >= MAX_REMEMBERED {
-            links.retain(|_, link| {
-                matches!(link, PoolEntry::Live(c) if !c.is_closed())
-                    || matches!(link, PoolEntry::Dialling { .. })
-            });
-        }
+        make_room(&mut links);
         let dialling =
             links.values().filter(|link| matches!(link, PoolEntry::Dialling { .. })).count();
         if dialling >= MAX_DIALLING && !abort_unused_dial(&mut links) {
@@ -313,6 +348,16 @@ impl ConnectionPool {
             self.executor.spawn(closing);
         }
         PoolEntry::Live(winner.clone())
+    }
+}
+
+/// Forgets all failures, if there are too many entries.
+fn make_room(links: &mut BTreeMap<SocketAddr, PoolEntry>) {
+    if links.len() >= MAX_REMEMBERED {
+        links.retain(|_, link| {
+            matches!(link, PoolEntry::Live(c) if !c.is_closed())
+                || matches!(link, PoolEntry::Dialling { .. })
+        });
     }
 }
 

@@ -4,6 +4,9 @@
 //! A destination waits only briefly, and only for those that shared its previous transfer. All its
 //! waits together take at most [`LONGEST_WAIT`], plus a fifth of the time of its transfers. A dead
 //! or slow destination therefore soon misses a group, and then goes on by itself.
+//!
+//! A group with a quorum hardly waits for a destination that has never answered. That would undo
+//! what the quorum is for.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +38,8 @@ struct GrouperState<M> {
     /// The groups that have not started, by their item.
     forming: BTreeMap<usize, FormingGroup<M>>,
     started_groups: u64,
+    quorum: Option<usize>,
+    created: Instant,
 }
 
 #[derive(Default)]
@@ -54,10 +59,16 @@ struct FormingGroup<M> {
 }
 
 impl<M> DestinationGrouper<M> {
-    pub(crate) fn new(destinations: usize) -> Self {
+    pub(crate) fn new(destinations: usize, quorum: Option<usize>) -> Self {
         let destinations =
             (0..destinations).map(|at| (at, WaitingDestination::default())).collect();
-        let state = GrouperState { destinations, forming: BTreeMap::new(), started_groups: 0 };
+        let state = GrouperState {
+            destinations,
+            forming: BTreeMap::new(),
+            started_groups: 0,
+            quorum,
+            created: Instant::now(),
+        };
         Self { state: RefCell::new(state), changed: Notify::new() }
     }
 
@@ -112,7 +123,14 @@ impl<M> GrouperState<M> {
         let is_expected = |other: &WaitingDestination| {
             other.item < Some(item) && previous_groups.contains(&other.group)
         };
-        self.destinations.values().any(is_expected).then_some(group.last_joined + LONGEST_GAP)
+        let has_quorum = self.quorum.is_some_and(|quorum| group.members.len() >= quorum);
+        let gap_for = |other: &WaitingDestination| match other.item {
+            // A healthy destination takes about as long to answer as the members have.
+            None if has_quorum => LONGEST_GAP.min(group.last_joined - self.created),
+            _ => LONGEST_GAP,
+        };
+        let expected = self.destinations.values().filter(|other| is_expected(other));
+        Some(group.last_joined + expected.map(gap_for).max()?)
     }
 
     fn debt(&self, destination: usize) -> Duration {
@@ -147,7 +165,14 @@ mod tests {
     /// Each destination reaches each item at the given millisecond. Returns the millisecond at
     /// which each group starts, with its item and its members.
     async fn groups(arrivals: &[&[u64]]) -> Vec<(u128, usize, Vec<usize>)> {
-        let grouper = DestinationGrouper::new(arrivals.len());
+        groups_with(None, arrivals).await
+    }
+
+    async fn groups_with(
+        quorum: Option<usize>,
+        arrivals: &[&[u64]],
+    ) -> Vec<(u128, usize, Vec<usize>)> {
+        let grouper = DestinationGrouper::new(arrivals.len(), quorum);
         let begun = Instant::now();
         let started = RefCell::new(Vec::new());
         let run = async |(at, times): (usize, &&[u64])| {
@@ -170,6 +195,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn quorum_waits_for_a_slower_dial_but_not_for_a_dead_destination() {
+        let started = groups_with(Some(2), &[&[10], &[20], &[35], &[5_000]]).await;
+        assert_eq!(started[0], (70, 0, vec![0, 1, 2]));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn late_destination_delays_the_others_once_and_can_catch_up() {
         let healthy = &[0, 10_000, 60_000];
         let started = groups(&[healthy, healthy, &[30_000, 40_000, 60_000]]).await;
@@ -187,7 +218,7 @@ mod tests {
     /// Returns the seconds in which a destination with transfers of 1 s gets 100 items, beside one
     /// whose transfers take `slower` milliseconds. Also returns how many they share.
     async fn beside(slower: u64) -> (u64, usize) {
-        let grouper = DestinationGrouper::new(2);
+        let grouper = DestinationGrouper::new(2, None);
         let shared = RefCell::new(0);
         let run = async |at, millis| {
             let begun = Instant::now();

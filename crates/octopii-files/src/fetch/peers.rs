@@ -1,5 +1,6 @@
 //! The order in which a fetch asks several peers: as given, until one does not answer. From then
-//! on, as they answer. A peer that stays busy with other fetches of this node loses its place.
+//! on, as they answer. Later fetches do not wait for that peer again. A peer that stays busy with
+//! other fetches of this node loses its place.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,13 +14,19 @@ use crate::methods::STATUS;
 use crate::slots;
 
 /// Time for the next peer to answer, before the others are dialled too.
-const HEAD_START: Duration = Duration::from_millis(500);
+pub const HEAD_START: Duration = Duration::from_millis(500);
 const MAX_DIALS: usize = 64;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The name of a peer, and its address if it can be reached.
 type DialledPeer<'a> = (String, Result<&'a Address, ConnectError>);
 type Dial<'a> = Shared<BoxFuture<'a, DialledPeer<'a>>>;
+
+/// A peer that has not been asked yet.
+struct WaitingPeer<'a> {
+    address: Option<&'a Address>,
+    dial: Dial<'a>,
+}
 
 /// A peer that has answered. It can have failed while the fetch waited for its turn.
 pub(super) struct ReadyPeer<'a> {
@@ -32,7 +39,7 @@ type Candidate<'a> = (String, Result<ReadyPeer<'a>, ConnectError>);
 
 pub(super) struct CandidatePeers<'a> {
     node: &'a FetchingNode,
-    waiting: VecDeque<Dial<'a>>,
+    waiting: VecDeque<WaitingPeer<'a>>,
     is_patient: bool,
 }
 
@@ -43,11 +50,11 @@ impl<'a> CandidatePeers<'a> {
         peers: &'a [Result<Address, ConnectError>],
         retries: u32,
     ) -> Self {
-        Self {
-            node,
-            waiting: peers.iter().map(|peer| reach(node, peer, retries).boxed().shared()).collect(),
-            is_patient: true,
-        }
+        let waiting = peers.iter().map(|peer| WaitingPeer {
+            address: peer.as_ref().ok(),
+            dial: reach(node, peer, retries).boxed().shared(),
+        });
+        Self { node, waiting: waiting.collect(), is_patient: true }
     }
 
     /// Waits for a turn at the next peer. After the time in which a busy server would refuse the
@@ -55,9 +62,7 @@ impl<'a> CandidatePeers<'a> {
     pub(super) async fn next(&mut self) -> Option<Candidate<'a>> {
         let preferred = self.next_to_answer().await?;
         // These futures end with this call. One that stayed in a queue would take a turn.
-        let dials = self.waiting.iter().take(MAX_DIALS);
-        let mut turns =
-            Vec::from_iter(dials.map(|dial| take_turn(self.node, dial.clone()).boxed()));
+        let mut turns = Vec::from_iter(self.dials().map(|dial| take_turn(self.node, dial).boxed()));
 
         let waiting = self.node.executor.timeout(slots::TIMEOUT, &mut turns[preferred]);
         let (candidate, position) = match waiting.await {
@@ -78,13 +83,32 @@ impl<'a> CandidatePeers<'a> {
 
     /// Returns the position of the next peer whose dial has ended.
     async fn next_to_answer(&mut self) -> Option<usize> {
-        let first = self.waiting.front()?.clone();
-        if self.is_patient && self.node.executor.timeout(HEAD_START, first).await.is_some() {
+        let first = self.waiting.front()?;
+        if self.is_patient && self.answers_soon(first).await {
             return Some(0);
         }
         self.is_patient = false;
-        let (_, position, _) = select_all(self.waiting.iter().take(MAX_DIALS).cloned()).await;
+        let (_, position, _) = select_all(self.dials()).await;
         Some(position)
+    }
+
+    /// Waits for a peer during its head start. An unreachable peer gets none.
+    async fn answers_soon(&self, peer: &WaitingPeer<'a>) -> bool {
+        let FetchingNode { endpoint, executor, .. } = self.node;
+        let Some(address) = peer.address else { return true };
+        if endpoint.is_unreachable(address) {
+            return false;
+        }
+
+        let has_answered = executor.timeout(HEAD_START, peer.dial.clone()).await.is_some();
+        if !has_answered {
+            endpoint.mark_unreachable(address);
+        }
+        has_answered
+    }
+
+    fn dials(&self) -> impl Iterator<Item = Dial<'a>> {
+        self.waiting.iter().take(MAX_DIALS).map(|peer| peer.dial.clone())
     }
 }
 

@@ -3,10 +3,10 @@
 //! The futures are boxed, so that a crate which awaits one does not compile the transfer again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
+use octopii_transfer::internal::PeerAddress;
 use octopii_transfer::{Receipt, Source, TransferError, TransferPlan};
 use octopii_transport::{Address, ConnectError};
 use tokio::sync::mpsc;
@@ -15,10 +15,14 @@ use crate::node::FileNode;
 
 type PeerAddresses = Vec<Result<Address, ConnectError>>;
 
-type ResolvedAddresses = Vec<Result<SocketAddr, ConnectError>>;
-
 /// One result per address, in the same order.
 type PeerResults<T> = Vec<Result<T, TransferError>>;
+
+/// The addresses of the caller, and a receiver for each distinct one.
+struct Receivers {
+    addresses: PeerAddresses,
+    peers: Vec<PeerAddress>,
+}
 
 pub(super) fn send(
     node: FileNode,
@@ -27,8 +31,9 @@ pub(super) fn send(
     plan: TransferPlan,
 ) -> BoxFuture<'static, PeerResults<Receipt>> {
     Box::pin(async move {
-        let to = resolve_all(&node, to).await;
-        with_peers(to, |peers| node.transfer_service().execute(source, peers, plan)).await
+        let to = Receivers::new(to);
+        let sending = node.transfer_service().execute_with_names(source, to.peers.clone(), plan);
+        to.by_address(&sending.await)
     })
 }
 
@@ -42,33 +47,34 @@ pub(super) fn send_with_remaining(
     // It takes at most one result for each peer.
     let (report, reports) = mpsc::unbounded_channel();
     // An error means that the caller has dropped the future.
-    plan.on_result(Arc::new(move |addr, result| drop(report.send((addr, result)))));
+    plan.on_result(Arc::new(move |address, result| drop(report.send((address, result)))));
     Box::pin(async move {
-        let to = resolve_all(&node, to).await;
-        let execute = |peers| node.transfer_service().execute(source, peers, plan);
-        let results = with_peers(to.clone(), execute).await;
-        let remaining: BoxFuture<'static, _> = Box::pin(complete(to, results.clone(), reports));
-        (results, remaining)
+        let to = Receivers::new(to);
+        let sending = node.transfer_service().execute_with_names(source, to.peers.clone(), plan);
+        let results = sending.await;
+        let so_far = to.by_address(&results);
+        let remaining: BoxFuture<'static, _> = Box::pin(complete(to, results, reports));
+        (so_far, remaining)
     })
 }
 
 /// Replaces each unfinished result with the one that is reported later.
 async fn complete(
-    addresses: ResolvedAddresses,
+    to: Receivers,
     mut results: PeerResults<Receipt>,
-    mut reports: mpsc::UnboundedReceiver<(SocketAddr, Result<Receipt, TransferError>)>,
+    mut reports: mpsc::UnboundedReceiver<(Address, Result<Receipt, TransferError>)>,
 ) -> PeerResults<Receipt> {
     let mut reported = BTreeMap::new();
-    for (addr, result) in addresses.iter().zip(&mut results) {
-        let (Ok(addr), Err(TransferError::Unfinished)) = (addr, &result) else { continue };
-        while !reported.contains_key(addr)
-            && let Some((peer, late)) = reports.recv().await
+    for (peer, result) in to.peers.iter().zip(&mut results) {
+        let Err(TransferError::Unfinished) = result else { continue };
+        while !reported.contains_key(peer.given())
+            && let Some((address, late)) = reports.recv().await
         {
-            reported.insert(peer, late);
+            reported.insert(address, late);
         }
-        *result = reported.get(addr).cloned().unwrap_or(Err(TransferError::ShuttingDown));
+        *result = reported.remove(peer.given()).unwrap_or(Err(TransferError::ShuttingDown));
     }
-    results
+    to.by_address(&results)
 }
 
 /// Returns for each address whether the peer lacks the content of a file.
@@ -79,24 +85,28 @@ pub(super) fn would_send(
     plan: TransferPlan,
 ) -> BoxFuture<'static, PeerResults<bool>> {
     Box::pin(async move {
-        let to = resolve_all(&node, to).await;
-        with_peers(to, |peers| node.transfer_service().would_execute(source, peers, plan)).await
+        let to = Receivers::new(to);
+        let service = node.transfer_service();
+        to.by_address(&service.would_execute_with_names(source, to.peers.clone(), plan).await)
     })
 }
 
-async fn resolve_all(node: &FileNode, addresses: PeerAddresses) -> ResolvedAddresses {
-    join_all(addresses.into_iter().map(|address| resolve(node, address))).await
-}
+impl Receivers {
+    fn new(addresses: PeerAddresses) -> Self {
+        let peers = PeerAddress::all(distinct(addresses.iter().flatten()));
+        Self { addresses, peers }
+    }
 
-/// Runs a transfer with the addresses that have answered.
-async fn with_peers<'a, T: Clone>(
-    resolved: ResolvedAddresses,
-    run: impl FnOnce(Vec<SocketAddr>) -> BoxFuture<'a, PeerResults<T>>,
-) -> PeerResults<T> {
-    let peers = distinct(resolved.iter().flatten());
-    let results: BTreeMap<_, _> = peers.clone().into_iter().zip(run(peers).await).collect();
-    let result_of = |addr| results.get(&addr).cloned().unwrap_or(Err(TransferError::ShuttingDown));
-    resolved.into_iter().map(|addr| result_of(addr?)).collect()
+    /// Turns one result per receiver into one per address of the caller.
+    fn by_address<T: Clone>(&self, results: &[Result<T, TransferError>]) -> PeerResults<T> {
+        let given = self.peers.iter().map(PeerAddress::given);
+        let positions: BTreeMap<&Address, usize> = given.zip(0..).collect();
+        let result_of = |address: &Address| {
+            let owner = self.peers[positions[address]].owner();
+            results[positions[&owner]].clone()
+        };
+        self.addresses.iter().map(|address| result_of(&address.clone()?)).collect()
+    }
 }
 
 /// Returns each peer once, in their order. Two transfers to one peer would compete for its files,
@@ -104,12 +114,4 @@ async fn with_peers<'a, T: Clone>(
 pub fn distinct<'a, P: Ord + Clone + 'a>(peers: impl IntoIterator<Item = &'a P>) -> Vec<P> {
     let mut seen = BTreeSet::new();
     peers.into_iter().filter(|peer| seen.insert(*peer)).cloned().collect()
-}
-
-/// Resolves a host name, once per transfer. Retries therefore do not follow a change of address.
-async fn resolve(
-    node: &FileNode,
-    address: Result<Address, ConnectError>,
-) -> Result<SocketAddr, ConnectError> {
-    node.resolve(&address?).await
 }

@@ -55,8 +55,8 @@ macro_rules! shared_setters {
         }
 
         setters! {
-            /// Time limit of the whole transfer. A push resolves host names before this time
-            /// starts. Default: none, but a transfer fails after 30 s without activity of the peer.
+            /// Time limit of the whole transfer. It includes the look-up of host names. Default:
+            /// none, but a transfer fails after 30 s without activity of the peer.
             timeout(limit: Duration) => set_timeout(Some(limit));
             /// Maximum number of consecutive retries at each peer after an interruption. New
             /// content at the receiver resets the count. A fetch also dials a peer again that it

@@ -7,7 +7,6 @@ mod group;
 mod packs;
 mod plan;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::Semaphore;
@@ -16,6 +15,7 @@ use tokio::task::JoinSet;
 use self::group::PeerGroup;
 use super::sender::send;
 use super::sender::source_dir::SourceDir;
+use crate::peer_address::PeerAddress;
 use crate::shared::SharedServiceState;
 use crate::{Receipt, TransferError, TransferId, TransferPlan, TreeReport};
 
@@ -29,7 +29,7 @@ const AT_ONCE: usize = 32;
 pub(crate) async fn send_to_all(
     shared: Arc<SharedServiceState>,
     dir: SourceDir,
-    peers: Vec<SocketAddr>,
+    peers: Vec<PeerAddress>,
     mut plan: TransferPlan,
 ) -> Vec<Result<TreeReport, TransferError>> {
     let dir = Arc::new(dir);
@@ -49,14 +49,14 @@ pub(crate) async fn send_to_all(
         let place = Arc::clone(&places).try_acquire_owned().ok();
         // A peer gets a separate transfer if its address is repeated, if the caller has chosen its
         // id or node, or if it is the only one.
-        let joins =
-            several && plan.id.is_none() && plan.node_id.is_none() && !known.contains(&addr);
-        known.push(addr);
+        let is_repeated = known.contains(addr.given());
+        let joins = several && plan.id.is_none() && plan.node_id.is_none() && !is_repeated;
+        known.push(addr.given().clone());
         if joins {
             plan.id = Some(id);
         }
         // The other peers join when they start.
-        if joins && place.is_some() {
+        if joins && place.is_some() && !shared.endpoint.is_unreachable(addr.given()) {
             group.join(peer);
         }
         let link = joins.then(|| group.link(peer));
@@ -70,8 +70,8 @@ pub(crate) async fn send_to_all(
                 // Fails only if the semaphore is closed, which never happens.
                 None => places.acquire_owned().await.ok(),
             };
-            let result = Box::pin(send(shared, addr, dir, plan.clone(), link)).await;
-            plan.report_result(addr, || result.clone().map(Receipt::from));
+            let result = Box::pin(send(shared, &addr, dir, plan.clone(), link)).await;
+            plan.report_result(addr.given(), || result.clone().map(Receipt::from));
             (peer, result)
         };
         tasks.spawn_on(sending, &handle);

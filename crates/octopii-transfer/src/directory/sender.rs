@@ -32,6 +32,7 @@ use self::source_id::SourceId;
 use super::path::MAX_NAME;
 use super::report::PreviousAttempts;
 use crate::directory::report::ChangedWhileSent;
+use crate::peer_address::PeerAddress;
 use crate::plan::progress::ProgressMeter;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::sender::session::retry::{Retry, is_busy, within};
@@ -73,11 +74,11 @@ struct TreeSender {
     meter: ProgressMeter,
 }
 
-/// Sends a directory to `addr`, and waits until all entries have an outcome. Runs on the executor
+/// Sends a directory to `peer`, and waits until all entries have an outcome. Runs on the executor
 /// of the service.
 pub(crate) async fn send(
     shared: Arc<SharedServiceState>,
-    addr: SocketAddr,
+    peer: &PeerAddress,
     source: Arc<SourceDir>,
     plan: TransferPlan,
     group: Option<GroupLink>,
@@ -90,6 +91,7 @@ pub(crate) async fn send(
         ));
     }
     plan.check_exclude().and_then(|()| plan.check())?;
+    let addr = peer.resolve(&shared.endpoint, &plan, started).await?;
     let service = Arc::clone(&shared);
     let dir = Arc::clone(&source);
     let named = Arc::clone(&plan);

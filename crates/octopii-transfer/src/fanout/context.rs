@@ -13,6 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::TransferError;
 use crate::fanout::block_digests::BlockDigests;
 use crate::fanout::supplier_plan::{PlannedSupplier, SupplierPlan};
+use crate::peer_address::PeerAddress;
 use crate::protocol::relay::{BlockChecksum, RelayKey};
 use crate::protocol::{MAX_BLOCK, RepairSpan, ResumePoint};
 use crate::sender::block_source::StoredSource;
@@ -54,7 +55,7 @@ pub(super) struct SupplierChange {
 /// One receiver of a distribution.
 #[derive(Debug)]
 pub(super) struct RelayPeer {
-    pub(super) addr: SocketAddr,
+    pub(super) addr: PeerAddress,
     /// The address for other receivers. `addr` can be the source port of a connection. Without one,
     /// it supplies nobody.
     pub(super) relay_addr: Mutex<Option<SocketAddr>>,
@@ -73,7 +74,7 @@ impl DistributionContext {
     pub(super) fn new(
         shared: &SharedServiceState,
         stored: StoredSource,
-        peers: Vec<SocketAddr>,
+        peers: Vec<PeerAddress>,
         started: Instant,
     ) -> Self {
         let size = stored.source.size();
@@ -108,8 +109,9 @@ impl DistributionContext {
     pub(super) fn relay_addr(&self, connection: &Connection) -> Option<SocketAddr> {
         let addr = self.endpoint.dialable_addr(connection)?;
         // On another machine, a loopback address leads to that machine.
-        let is_local = |peer: &RelayPeer| {
-            self.endpoint.public_addr(peer.addr).is_some_and(|addr| addr.ip().is_loopback())
+        let is_local = |peer: &RelayPeer| match peer.addr.ip() {
+            Some(addr) => self.endpoint.public_addr(addr).is_some_and(|it| it.ip().is_loopback()),
+            None => peer.addr.given().is_loopback(),
         };
         let are_all_local = || self.peers.iter().all(is_local);
         (!addr.ip().is_loopback() || are_all_local()).then_some(addr)

@@ -1,6 +1,5 @@
 //! Sender of a chunk to several receivers that relay it to each other.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::fanout::context::DistributionContext;
 use crate::fanout::relayed_content::RelayedContent;
 use crate::fanout::uplink;
+use crate::peer_address::PeerAddress;
 use crate::sender::SendOutcome;
 use crate::sender::block_source::{SendSource, StoredSource};
 use crate::sender::content::OutgoingContent;
@@ -31,15 +31,15 @@ const JOIN_STEP: Duration = Duration::from_millis(20);
 /// One of several receivers.
 #[derive(Debug, Clone)]
 pub(crate) struct Recipient {
-    pub(crate) addr: SocketAddr,
+    pub(crate) addr: PeerAddress,
     /// Ends the transfer to this receiver alone.
     pub(crate) cancellation: CancellationToken,
     /// Whether it belongs at the end of the chain, like a straggler.
     pub(crate) joins_last: bool,
 }
 
-impl From<SocketAddr> for Recipient {
-    fn from(addr: SocketAddr) -> Self {
+impl From<PeerAddress> for Recipient {
+    fn from(addr: PeerAddress) -> Self {
         Self { addr, cancellation: CancellationToken::new(), joins_last: false }
     }
 }
@@ -77,11 +77,11 @@ pub(crate) async fn distribute(
         }
     };
     let size = stored.source.size();
-    let addrs = peers.iter().map(|peer| peer.addr).collect();
+    let addrs = peers.iter().map(|peer| peer.addr.clone()).collect();
     let context = Arc::new(DistributionContext::new(&shared, stored, addrs, started));
     for (i, peer) in context.peers.iter().enumerate() {
         // The failure can have passed. For a much larger chunk, another try costs little.
-        if shared.direct_peers.get(peer.addr).is_some_and(|failed_size| size / 4 <= failed_size) {
+        if shared.direct_peers.get(&peer.addr).is_some_and(|failed_size| size / 4 <= failed_size) {
             context.plan().start_direct(i);
         }
     }
@@ -93,10 +93,10 @@ pub(crate) async fn distribute(
             sleep(REVIEW).await;
             let stragglers = reviewing.plan().stragglers(reviewing.now());
             for i in stragglers {
-                service.stragglers.insert(reviewing.peers[i].addr, Instant::now());
+                service.stragglers.insert(&reviewing.peers[i].addr, Instant::now());
             }
             for (i, peer) in reviewing.peers.iter().enumerate() {
-                reviewing.plan().set_suspect(i, service.is_straggler(peer.addr));
+                reviewing.plan().set_suspect(i, service.is_straggler(&peer.addr));
             }
             let moves = reviewing.plan().review(reviewing.now());
             reviewing.apply_moves(moves);
@@ -108,14 +108,15 @@ pub(crate) async fn distribute(
     let watching = async move { uplink::watch(&service, &watched, rate_limit).await };
     let _watching = AbortOnDropHandle::new(shared.executor.spawn(watching));
 
+    let is_late = |addr| shared.is_straggler(addr) || shared.endpoint.is_unreachable(addr.given());
     let joins_last: Arc<[bool]> =
-        peers.iter().map(|peer| peer.joins_last || shared.is_straggler(peer.addr)).collect();
+        peers.iter().map(|peer| peer.joins_last || is_late(&peer.addr)).collect();
     // Dropping the set ends its tasks.
     let mut tasks = JoinSet::new();
     for (i, peer) in peers.into_iter().enumerate() {
         // Ids are unique, so the chosen one applies to the first peer only.
         let own = TransferPlan { id: plan.id.take(), ..plan.clone() };
-        let session = SendSession::new(Arc::clone(&shared), peer.addr, own, Some(size), started);
+        let service = Arc::clone(&shared);
         let context = Arc::clone(&context);
         let joins_last = Arc::clone(&joins_last);
         let sending = async move {
@@ -123,13 +124,18 @@ pub(crate) async fn distribute(
                 let_others_join_first(&context, &joins_last).await;
             }
             let mut content = RelayedContent::new(Arc::clone(&context), i);
-            let running = Box::pin(session.run(&mut content));
+            let running = Box::pin(async {
+                let addr = peer.addr.resolve(&service.endpoint, &own, started).await?;
+                let session = SendSession::new(service, addr, own, Some(size), started);
+                Ok(session.run(&mut content).await)
+            });
             let ended = peer.cancellation.run_until_cancelled(running).await;
-            let Some((outcome, stream)) = ended else {
-                // The receivers behind this one need another supplier.
-                content.interrupted();
-                return (i, SendOutcome::failed(TransferError::Cancelled, started.elapsed()), None);
-            };
+            let (outcome, stream) =
+                ended.unwrap_or(Err(TransferError::Cancelled)).unwrap_or_else(|error| {
+                    // The receivers behind this one need another supplier.
+                    content.interrupted();
+                    (SendOutcome::failed(error, started.elapsed()), None)
+                });
             if stream.is_some() {
                 context.plan().finished(i);
             }
@@ -145,7 +151,7 @@ pub(crate) async fn distribute(
         open.extend(stream);
         // The last outcome lets the caller begin the next file, or cancel this task.
         if tasks.is_empty() && context.plan().has_relaying_failed() {
-            context.peers.iter().for_each(|peer| shared.direct_peers.insert(peer.addr, size));
+            context.peers.iter().for_each(|peer| shared.direct_peers.insert(&peer.addr, size));
         }
         let _ = outcomes.send((i, outcome)).await;
     }

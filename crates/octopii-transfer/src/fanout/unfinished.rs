@@ -4,12 +4,14 @@
 //! the sender keep every chunk, or open files until its log cannot open one.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use octopii_transport::Address;
 use octopii_transport::internal::DescriptorPermit;
 use parking_lot::Mutex;
 
+use crate::peer_address::PeerAddress;
 use crate::sender::block_source::SendSource;
 use crate::{ChunkSource, TransferError, TransferPlan};
 
@@ -41,7 +43,7 @@ pub(crate) struct UnfinishedTransfers(Arc<Mutex<UsageByPeer>>);
 struct UsageByPeer {
     memory_limit: u64,
     /// Has only the peers with unfinished transfers.
-    peers: BTreeMap<SocketAddr, PeerUsage>,
+    peers: BTreeMap<Address, PeerUsage>,
 }
 
 #[derive(Default, PartialEq)]
@@ -53,7 +55,7 @@ struct PeerUsage {
 /// The room for one transfer. Dropping it frees that.
 pub(crate) struct UnfinishedReservation {
     transfers: UnfinishedTransfers,
-    peer: SocketAddr,
+    peer: Address,
     cost: UnfinishedCost,
     _descriptor: Option<DescriptorPermit>,
 }
@@ -67,12 +69,12 @@ impl UnfinishedTransfers {
     /// Reserves room for a transfer to `peer`. Its only chunk in memory can exceed the limit.
     pub(crate) fn reserve(
         &self,
-        peer: SocketAddr,
+        peer: &PeerAddress,
         cost: UnfinishedCost,
     ) -> Result<UnfinishedReservation, TransferError> {
         let mut usage = self.0.lock();
         let limit = usage.memory_limit;
-        let used = usage.peers.entry(peer).or_default();
+        let used = usage.peers.entry(peer.given().clone()).or_default();
         let mut descriptor = None;
         match cost {
             UnfinishedCost::Memory { bytes } => {
@@ -89,6 +91,7 @@ impl UnfinishedTransfers {
                 used.files += 1;
             }
         }
+        let peer = peer.given().clone();
         Ok(UnfinishedReservation { transfers: self.clone(), peer, cost, _descriptor: descriptor })
     }
 }
@@ -96,7 +99,7 @@ impl UnfinishedTransfers {
 impl Drop for UnfinishedReservation {
     fn drop(&mut self) {
         let peers = &mut self.transfers.0.lock().peers;
-        let used = peers.entry(self.peer).or_default();
+        let used = peers.entry(self.peer.clone()).or_default();
         match self.cost {
             UnfinishedCost::Memory { bytes } => used.bytes -= bytes,
             UnfinishedCost::OpenFile => used.files -= 1,
@@ -107,19 +110,25 @@ impl Drop for UnfinishedReservation {
     }
 }
 
-fn lacks_memory(peer: SocketAddr, limit: u64) -> TransferError {
+fn lacks_memory(peer: &PeerAddress, limit: u64) -> TransferError {
     let reason = format!(
         "its unfinished chunks would take more than {limit} bytes of memory; send the chunk to it \
          later, or raise transfer.max_unfinished_memory"
     );
-    TransferError::ReplicaBehind { peer, reason }
+    replica_behind(peer, reason)
 }
 
-fn lacks_descriptor(peer: SocketAddr) -> TransferError {
+fn lacks_descriptor(peer: &PeerAddress) -> TransferError {
     let reason = format!(
         "its unfinished transfers would come too close to the limit of {} open files; send the \
          file to it later, or raise the limit (ulimit -n, LimitNOFILE)",
         DescriptorPermit::open_file_limit()
     );
-    TransferError::ReplicaBehind { peer, reason }
+    replica_behind(peer, reason)
+}
+
+fn replica_behind(replica: &PeerAddress, reason: String) -> TransferError {
+    let address = replica.given().clone();
+    let peer = replica.ip().unwrap_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port())));
+    TransferError::ReplicaBehind { peer, address, reason }
 }

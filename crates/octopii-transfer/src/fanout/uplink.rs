@@ -46,7 +46,7 @@ pub(super) async fn watch(
     let mut samples_with_room = 0;
     loop {
         sleep(PERIOD).await;
-        let mut addresses = context.peers.iter().map(|peer| peer.addr);
+        let mut addresses = context.peers.iter().map(|peer| &peer.addr);
         if !context.plan().has_failed_no_guess() {
             addresses.clone().for_each(|addr| shared.behind_full_uplink.insert(addr, ()));
         }
@@ -73,7 +73,8 @@ async fn has_room(
     }
 
     let connections = shared.endpoint.connections();
-    let stats_of = |i: usize| connections.iter().find(|it| it.remote == context.peers[i].addr);
+    let stats_of =
+        |i: usize| connections.iter().find(|it| Some(it.remote) == context.peers[i].addr.ip());
     let heads: Vec<_> = context.plan().heads().filter_map(stats_of).collect();
     // A rate limit is a full uplink without a queue.
     let rate: u64 = heads.iter().map(|stats| stats.send_rate).sum();

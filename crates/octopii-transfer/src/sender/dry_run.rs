@@ -1,7 +1,6 @@
 //! Asks a receiver whether it needs a chunk: offers the chunk, and cancels the transfer after the
 //! answer.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,6 +8,7 @@ use octopii_transport::{Executor, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::peer_address::PeerAddress;
 use crate::protocol::{Acceptance, OfferBody, RepairSpan};
 use crate::sender::block_source::{SendSource, StoredSource};
 use crate::sender::content::{ContentFuture, MessageFeed, OutgoingContent};
@@ -16,20 +16,22 @@ use crate::sender::session::SendSession;
 use crate::shared::SharedServiceState;
 use crate::{TransferError, TransferPlan};
 
-/// Returns whether the receiver at `addr` lacks the content. Must run on the executor of the
+/// Returns whether `peer` lacks the content. Must run on the executor of the
 /// service.
 pub(crate) async fn would_send(
     shared: Arc<SharedServiceState>,
-    addr: SocketAddr,
+    peer: PeerAddress,
     source: SendSource,
     plan: TransferPlan,
 ) -> Result<bool, TransferError> {
     // With a resume key, the cancellation would remove the partial file of an earlier transfer.
     let mut plan = TransferPlan { resume: false, retries: 0, on_progress: None, id: None, ..plan };
     let stored = StoredSource::open(&shared, source, &mut plan).await?;
+    let started = Instant::now();
+    let addr = peer.resolve(&shared.endpoint, &plan, started).await?;
     let size = Some(stored.source.size());
     let mut content = DryRunContent { executor: shared.executor.clone(), stored, is_needed: None };
-    let session = SendSession::new(shared, addr, plan, size, Instant::now());
+    let session = SendSession::new(shared, addr, plan, size, started);
     session.tracked.discard();
     let (outcome, _) = session.run(&mut content).await;
     content.is_needed.ok_or_else(|| outcome.result.err().unwrap_or(TransferError::Cancelled))

@@ -11,6 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::Transfer;
 use crate::fanout::unfinished::{UnfinishedCost, UnfinishedReservation};
 use crate::fanout::{self, Recipient};
+use crate::peer_address::PeerAddress;
 use crate::sender::SendOutcome;
 use crate::sender::block_source::SendSource;
 use crate::tracker::UNFINISHED;
@@ -26,7 +27,8 @@ impl Transfer {
         plan: TransferPlan,
     ) -> BoxFuture<'_, Vec<TransferResult>> {
         Box::pin(async move {
-            let outcomes = self.distribute(SendSource::Chunk(source), peers.clone(), plan).await;
+            let addresses = peers.iter().copied().map(PeerAddress::from).collect();
+            let outcomes = self.distribute(SendSource::Chunk(source), addresses, plan).await;
             peers.into_iter().zip(outcomes).map(to_result).collect()
         })
     }
@@ -35,7 +37,7 @@ impl Transfer {
     pub(crate) async fn distribute(
         &self,
         source: SendSource,
-        peers: Vec<SocketAddr>,
+        peers: Vec<PeerAddress>,
         plan: TransferPlan,
     ) -> Vec<SendOutcome> {
         let shared = self.sender_for(&plan);
@@ -45,9 +47,9 @@ impl Transfer {
         let sending = fanout::dispatch(shared, source, peers.clone(), plan.clone(), tx);
         let sending = AbortOnDropHandle::new(self.executor().spawn(sending));
         let quorum = plan.quorum;
-        let addresses = Vec::from_iter(peers.iter().map(|peer| peer.addr));
+        let addresses = Vec::from_iter(peers.iter().map(|peer| peer.addr.given().clone()));
         let report = move |at: usize, outcome: &SendOutcome| {
-            plan.report_result(addresses[at], || outcome.result.clone());
+            plan.report_result(&addresses[at], || outcome.result.clone());
         };
         let (mut outcomes, has_unfinished) =
             fanout::collect(&mut arriving, peers.len(), quorum, &report).await;
@@ -75,7 +77,7 @@ impl Transfer {
             if outcomes[at].is_some() {
                 continue;
             }
-            match self.service.unfinished.reserve(peer.addr, cost) {
+            match self.service.unfinished.reserve(&peer.addr, cost) {
                 Ok(reservation) => drop(reservations.insert(at, reservation)),
                 Err(error) => {
                     self.state().endpoint.monitor().hit(UNFINISHED);

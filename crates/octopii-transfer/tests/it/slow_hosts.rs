@@ -101,7 +101,7 @@ impl Fleet {
         let collecting = async {
             while !waiting.is_empty() {
                 let (addr, result) = results.recv().await.unwrap();
-                if let Some(at) = waiting.iter().position(|other| *other == addr) {
+                if let Some(at) = waiting.iter().position(|other| Some(*other) == addr.ip()) {
                     assert_eq!(result.unwrap().failures(), []);
                     waiting.remove(at);
                 }

@@ -97,6 +97,32 @@ impl Endpoint {
         }
     }
 
+    /// Returns whether the peer has recently failed to answer, and has not answered since. A caller
+    /// that can do without this peer should not wait for it.
+    ///
+    /// Dials such a peer in the background, so that it counts as reachable soon after its return.
+    #[doc(hidden)]
+    pub fn is_unreachable(&self, address: &Address) -> bool {
+        let is_unreachable = match address.ip() {
+            Some(addr) => self.shared.pool.is_unreachable(canonical(addr)),
+            None => self.shared.names.is_unreachable(address.host().unwrap_or_default()),
+        };
+        if is_unreachable {
+            self.probe(address);
+        }
+        is_unreachable
+    }
+
+    /// Records that a caller has given up waiting for the peer. The peer then [is
+    /// unreachable](Self::is_unreachable) even before its dial or its connection times out.
+    #[doc(hidden)]
+    pub fn mark_unreachable(&self, address: &Address) {
+        match address.ip() {
+            Some(addr) => self.shared.pool.mark_unreachable(canonical(addr)),
+            None => self.shared.names.mark_unreachable(address.host().unwrap_or_default()),
+        }
+    }
+
     /// Returns the addresses that [`connect`](Self::connect) would try, in its order. There is at
     /// least one. Cancel-safe.
     #[doc(hidden)]
@@ -146,6 +172,24 @@ impl Endpoint {
     #[doc(hidden)]
     pub async fn port_closed(&self, addr: SocketAddr) {
         self.shared.closed_ports.wait_for(addr).await;
+    }
+
+    /// Dials in the background. Each address has at most one such dial.
+    fn probe(&self, address: &Address) {
+        if let Some(addr) = address.ip() {
+            return self.shared.pool.probe(&self.shared, canonical(addr));
+        }
+
+        let host = address.host().unwrap_or_default().to_owned();
+        let Some(guard) = self.shared.names.begin_probe(&host) else { return };
+        let shared = Arc::clone(&self.shared);
+        self.shared.executor.spawn(async move {
+            let _guard = guard;
+            let connecting = shared.names.connect(&shared, &host, None);
+            if let Some(Err(error)) = shared.ended.run_until_cancelled(connecting).await {
+                tracing::debug!("{host} is still unreachable: {error}");
+            }
+        });
     }
 
     #[compile_once]

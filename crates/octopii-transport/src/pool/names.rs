@@ -6,10 +6,12 @@
 //! number of look-ups is therefore limited: one at a time per name, a few in total, and a backoff
 //! after each failure.
 
+mod unreachable;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -47,6 +49,10 @@ struct HostEntry {
     /// Time and error of the latest of them.
     last_error: Option<(Instant, ConnectError)>,
     logged_at: Option<Instant>,
+    /// Time of the latest failure to connect, unless a connection has succeeded since.
+    unreachable_at: Option<Instant>,
+    /// Alive while a dial in the background checks whether the host is back.
+    probe: Weak<()>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -143,7 +149,9 @@ impl HostCache {
             Ok(connection)
         };
         let by_memory = self.without_dns(host, node, |addr| self.pool.connect(dialer, addr));
-        first_connection(by_name, by_memory).await
+        let connected = first_connection(by_name, by_memory).await;
+        self.set_unreachable(host, connected.is_err());
+        connected
     }
 
     /// Looks a host up and dials all its addresses, regardless of their connections. Returns the

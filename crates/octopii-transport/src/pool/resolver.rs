@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
-use std::{fmt, io};
+use std::{fmt, io, thread};
 
-use tokio::sync::{AcquireError, Semaphore};
+use tokio::sync::{AcquireError, Semaphore, oneshot};
 
 use crate::Executor;
 use crate::address::split;
@@ -58,6 +58,9 @@ impl Resolve for SystemResolver {
 #[derive(Debug)]
 pub(super) struct LimitedResolver {
     resolver: Arc<dyn Resolve>,
+    /// The system's resolver gets threads for which no shutdown waits. A silent name server would
+    /// otherwise delay the exit of a program that no longer needs the answer.
+    has_own_threads: bool,
     executor: Executor,
     permits: Arc<Semaphore>,
 }
@@ -65,6 +68,7 @@ pub(super) struct LimitedResolver {
 impl LimitedResolver {
     pub(super) fn new(resolver: Option<Arc<dyn Resolve>>, executor: Executor) -> Self {
         Self {
+            has_own_threads: resolver.is_none() && !executor.is_simulated(),
             resolver: resolver.unwrap_or_else(|| Arc::new(SystemResolver)),
             executor,
             permits: Arc::new(Semaphore::new(LOOK_UPS)),
@@ -74,17 +78,33 @@ impl LimitedResolver {
     /// Returns at least one address for `HOST:PORT`, or the reason why there is none.
     pub(super) async fn resolve(&self, address: &str) -> Result<Vec<SocketAddr>, LookUpError> {
         let (host, port) = split(address).ok_or(LookUpError::Malformed)?;
-        let permit = Arc::clone(&self.permits).acquire_owned().await?;
+        let permit = Arc::new(Arc::clone(&self.permits).acquire_owned().await?);
         let resolver = Arc::clone(&self.resolver);
         let host = host.to_owned();
-        let executor = self.executor.for_class(WorkClass::Control);
-        let found = executor.blocking(move || {
+        let look_up = move || {
             // Held until the thread is done, even if no caller waits any more.
             let _permit = permit;
             resolver.resolve(&host, port)
-        });
-        let found = in_turn(found.await?.into_iter().map(canonical));
+        };
+        let found = in_turn(self.run(look_up).await?.into_iter().map(canonical));
         if found.is_empty() { Err(LookUpError::NoAddress) } else { Ok(found) }
+    }
+
+    async fn run(
+        &self,
+        look_up: impl FnOnce() -> io::Result<Vec<SocketAddr>> + Clone + Send + 'static,
+    ) -> io::Result<Vec<SocketAddr>> {
+        if self.has_own_threads {
+            let (answer, answered) = oneshot::channel();
+            let own = look_up.clone();
+            // An error means that no caller waits any more.
+            let answering = move || drop(answer.send(own()));
+            match thread::Builder::new().name("octopii-resolve".to_owned()).spawn(answering) {
+                Ok(_detached) => return answered.await.map_err(io::Error::other)?,
+                Err(error) => tracing::debug!("a look-up gets no thread of its own: {error}"),
+            }
+        }
+        self.executor.for_class(WorkClass::Control).blocking(look_up).await
     }
 }
 

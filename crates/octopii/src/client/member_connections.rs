@@ -169,8 +169,12 @@ impl<'a> MemberConnections<'a> {
         }
         while !self.dialing.is_empty() {
             let left = self.end.saturating_duration_since(executor.now());
-            let patience = if self.waiting.is_empty() { left } else { left.min(DIAL_NEXT) };
             let latest = if self.waiting.is_empty() { None } else { self.latest };
+            let patience = match latest {
+                Some(addr) if endpoint.is_unreachable(&addr.into()) => Duration::ZERO,
+                _ if self.waiting.is_empty() => left,
+                _ => left.min(DIAL_NEXT),
+            };
             let dialled = async {
                 tokio::select! {
                     biased;

@@ -113,8 +113,9 @@ impl OctopiiNode {
     /// Fetches the file with this SHA-256 from the first peer that shares it. Accepts no other
     /// content.
     ///
-    /// Asks the peers in order, and skips peers that do not answer within half a second. After 20 s
-    /// behind this node's other fetches from a peer, it takes the first peer with room. If a peer
+    /// Asks the peers in order, and skips peers that do not answer within half a second. Later
+    /// fetches do not wait for such a peer until it has answered again. After 20 s behind this
+    /// node's other fetches from a peer, it takes the first peer with room. If a peer
     /// fails or sends other content, the next peer resumes the partial file. If the destination is
     /// a directory, the file is named after its digest. If the destination has this content
     /// already, the fetch needs no peer.

@@ -16,6 +16,7 @@ mod complete_copies;
 mod conformance;
 mod cut_off_member;
 mod data_dir;
+mod dead_peers;
 mod divergence;
 mod embedding;
 mod evolution;

@@ -15,6 +15,9 @@ use super::servers::{CallTarget, ServerSet, Servers};
 use crate::client::Client;
 use crate::status::{Code, Status, dial_status};
 
+/// Wait for a look-up while DNS is down. It only has to start, so that the return of DNS is noticed.
+const LOOK_UP_START: Duration = Duration::from_millis(5);
+
 impl Servers {
     /// Returns the addresses of all listed servers in ascending order, also of those that are down.
     /// Use them to send a chunk to all servers, or to fetch one from any.
@@ -88,7 +91,9 @@ async fn addresses_of(
     let last = pool.state.lock().names.get(address).cloned();
     let look_up = pool.look_up(&client.endpoint, address);
     let Some(last) = last else { return look_up.await };
-    let found = client.endpoint.executor().timeout(DNS_PATIENCE, look_up).await;
+    let is_dns_down = client.endpoint.look_up_error(address).is_some();
+    let patience = if is_dns_down { LOOK_UP_START } else { DNS_PATIENCE };
+    let found = client.endpoint.executor().timeout(patience, look_up).await;
     Ok(found.and_then(Result::ok).unwrap_or(last))
 }
 

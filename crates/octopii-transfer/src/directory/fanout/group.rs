@@ -21,6 +21,7 @@ use crate::directory::protocol::chunk::{LARGE, PACKS_AT_ONCE, chunk_meta};
 use crate::directory::sender::group::{GroupAttempt, GroupDelivery, GroupEvent, GroupLink};
 use crate::directory::sender::pack::{SentFile, chunk_plan};
 use crate::fanout::{Recipient, chain};
+use crate::peer_address::PeerAddress;
 use crate::sender::SendOutcome;
 use crate::sender::block_source::SendSource;
 use crate::shared::SharedServiceState;
@@ -181,7 +182,7 @@ impl PeerGroup {
     fn recipients(&self, peers: &[(usize, GroupAttempt)]) -> Vec<Recipient> {
         let recipient = |(peer, attempt): &(usize, GroupAttempt)| Recipient {
             joins_last: self.delays.joins_last(*peer),
-            ..attempt.addr.into()
+            ..PeerAddress::from(attempt.addr).into()
         };
         peers.iter().map(recipient).collect()
     }

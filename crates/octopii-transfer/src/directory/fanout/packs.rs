@@ -100,7 +100,8 @@ pub(super) async fn relay(
     let mut until: Option<Instant> = None;
     let mut arrivals = Vec::new();
     loop {
-        let is_straggler = |(_, attempt): &(usize, GroupAttempt)| shared.is_straggler(attempt.addr);
+        let is_straggler =
+            |(_, attempt): &(usize, GroupAttempt)| shared.is_straggler(&attempt.addr.into());
         let next = match until {
             None => outcomes.recv().await,
             // The next chunk must not wait for a peer that is known to be slow or silent.

@@ -124,7 +124,8 @@ pub(crate) async fn send_large(
     file: DirFile,
     plan: TransferPlan,
 ) -> Result<SentFile, EntryError> {
-    let sending = Box::pin(crate::sender::send(shared, addr, SendSource::DirFile(file), plan));
+    let source = SendSource::DirFile(file);
+    let sending = Box::pin(crate::sender::send(shared, addr.into(), source, plan));
     match sending.await.result {
         Ok(receipt) => Ok(SentFile { resumed: receipt.resumed, sent_bytes: receipt.sent_bytes }),
         Err(TransferError::SourceChanged(_)) => Err(changed()),

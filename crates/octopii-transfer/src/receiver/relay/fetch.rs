@@ -24,6 +24,9 @@ const QUEUE: usize = 2;
 /// Time limit for connecting to a relay.
 const CONNECT: Duration = Duration::from_secs(5);
 
+/// The same for an unreachable relay. It is enough for a nearby one that has restarted.
+const RECONNECT: Duration = Duration::from_millis(50);
+
 /// Stream of unverified blocks from a relay. Their prefix digests have no meaning. Dropping it ends
 /// the stream.
 #[derive(Debug)]
@@ -69,23 +72,18 @@ impl RelayFetch {
     }
 }
 
-/// Connects to a relay. Fails at once if it has recently not answered: behind a firewall, every
-/// file would wait for it.
+/// Connects to a relay. Hardly waits if it has recently not answered: behind a firewall, every file
+/// would wait for it.
 async fn connect(
     shared: &SharedServiceState,
     node: NodeId,
     addr: SocketAddr,
 ) -> Result<Connection, ConnectError> {
-    if shared.silent_relays.get(addr).is_some()
-        && shared.endpoint.cached_connection(&addr.into()).is_none()
-    {
-        return Err(ConnectError::Unreachable(addr));
+    let connecting = shared.endpoint.connect_to(node, addr);
+    if !shared.endpoint.is_unreachable(&addr.into()) {
+        return connecting.await;
     }
-    let connected = shared.endpoint.connect_to(node, addr).await;
-    if matches!(connected, Err(ConnectError::Unreachable(_) | ConnectError::NoTcp { .. })) {
-        shared.silent_relays.insert(addr, ());
-    }
-    connected
+    timeout(RECONNECT, connecting).await.unwrap_or(Err(ConnectError::Unreachable(addr)))
 }
 
 async fn fetch(
