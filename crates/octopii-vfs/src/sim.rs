@@ -123,6 +123,13 @@ impl SimDisk {
         self.state.lock().capacity = bytes;
     }
 
+    /// Allows this number of open files beyond those that are open now, or any number. Opening or
+    /// locking a further one fails with `EMFILE`. Directories do not count.
+    pub fn set_spare_descriptors(&self, spare: Option<u64>) {
+        let mut state = self.state.lock();
+        state.handle_limit = spare.map_or(u64::MAX, |spare| state.open_handles() + spare);
+    }
+
     /// Returns the number of bytes in use.
     pub fn used(&self) -> u64 {
         self.state.lock().used_except(None)

@@ -61,6 +61,8 @@ pub(super) struct DiskState {
     handles: BTreeMap<Ino, u64>,
     locks: BTreeSet<Ino>,
     pub(super) capacity: u64,
+    /// Maximum number of open handles.
+    pub(super) handle_limit: u64,
     pub(super) faults: FaultSchedule,
     pub(super) ignores_syncs: bool,
     pub(super) has_unreliable_syncfs: bool,
@@ -118,6 +120,7 @@ impl DiskState {
             handles: BTreeMap::new(),
             locks: BTreeSet::new(),
             capacity: DEFAULT_CAPACITY,
+            handle_limit: u64::MAX,
             faults: FaultSchedule::default(),
             ignores_syncs: false,
             has_unreliable_syncfs: false,
@@ -379,6 +382,15 @@ impl DiskState {
         if let Some(SimInode::File(content)) = self.nodes.get_mut(&ino) {
             content.sync_failed();
         }
+    }
+
+    pub(super) fn open_handles(&self) -> u64 {
+        self.handles.values().sum()
+    }
+
+    /// Fails if no further handle can be opened.
+    pub(super) fn check_handle_limit(&self) -> io::Result<()> {
+        if self.open_handles() < self.handle_limit { Ok(()) } else { Err(Errno::MFILE.into()) }
     }
 
     pub(super) fn open_handle(&mut self, ino: Ino) {

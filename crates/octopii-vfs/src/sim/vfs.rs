@@ -66,6 +66,7 @@ impl SimVfs {
 
     fn open_at(&self, path: LookupPath<'_>, mode: OpenMode) -> io::Result<FileHandle> {
         let mut state = self.state()?;
+        state.check_handle_limit()?;
         if mode == OpenMode::CreateNew {
             let outcome = state.call(Operation::Create)?;
             let (directory, name) = state.locate(path)?;
@@ -180,6 +181,7 @@ impl Vfs for SimVfs {
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn LockGuard>> {
         let mut state = self.read()?;
+        state.check_handle_limit()?;
         let (directory, name) = state.locate(path.into())?;
         let ino = match state.lookup(directory, &name)? {
             Some(ino) => ino,

@@ -6,7 +6,9 @@
 //! release must reach every member, and each operation that has room must end (`demand.rs`).
 //! Afterwards every operation must end, and everything that was acknowledged must be there.
 //!
-//! One node fills a slow link with a stream, and sends a file beside it (`slow_link.rs`).
+//! One node fills a slow link with a stream, and sends a file beside it (`slow_link.rs`). Some seeds
+//! use host names (`names.rs`), have a dead replica (`dead_peer.rs`), or take the descriptors of a
+//! member (`open_files.rs`).
 //!
 //! At all times, the leader stays, the locks stay held, and memory is bounded (`watchdog.rs`).
 //! `calls.rs` and `transfers.rs` say which errors are right for which operation.
@@ -17,8 +19,11 @@
 mod calls;
 mod cluster_work;
 mod consumers;
+mod dead_peer;
 mod demand;
 mod machines;
+mod names;
+mod open_files;
 mod plan;
 mod slow_link;
 mod transfers;
@@ -34,7 +39,7 @@ use octopii_testkit::{Options, Scenario, Trace};
 use octopii_vfs::internal::read_file;
 
 use self::cluster_work::{LOCK_TTL, release_content, release_dir};
-use self::plan::{DISTANT, FOLLOWER, LAGGARD, LEADER, Plan, WORKER};
+use self::plan::{ABSENT, DISTANT, FOLLOWER, LAGGARD, LEADER, Plan, Shortage, WORKER};
 use self::watchdog::Watchdog;
 use self::world::{Phase, World};
 use super::releases::tree;
@@ -66,14 +71,22 @@ pub(super) fn run(seed: u64) -> Trace {
         let _log = setup::log();
         let mut run = Run::start(scenario);
 
+        let dead_peer = run.world.plan.dead_peer;
+        if let Some(dead) = dead_peer {
+            run.scenario.partition(ABSENT, dead.user);
+        }
         run.world.enter(Phase::Loaded);
         run.run_for(Duration::from_millis(500));
         run.cut_off_laggard();
         run.expect_progress_under_load();
 
+        if let Some(dead) = dead_peer {
+            run.scenario.repair(ABSENT, dead.user);
+        }
         run.world.enter(Phase::Unloaded);
         run.expect_all_to_end();
         run.check_disks();
+        run.take_descriptors();
 
         run.world.assert_no_violations();
         scenario.trace().clone()
@@ -178,6 +191,20 @@ impl<'a> Run<'a> {
             if copy.ok() != Some(release_content(&self.world.plan)) {
                 self.world.violate("a member lacks the release", name);
             }
+        }
+    }
+
+    /// Runs without the watchdog, because a leader that cannot write may step down.
+    fn take_descriptors(&mut self) {
+        let Some(Shortage { member, spare }) = self.world.plan.shortage else { return };
+        self.scenario.disk(member).set_spare_descriptors(Some(spare));
+        self.world.enter(Phase::WithoutDescriptors);
+        self.scenario.run_for(open_files::SHORTAGE);
+
+        self.scenario.disk(member).set_spare_descriptors(None);
+        self.world.enter(Phase::WithDescriptors);
+        if self.scenario.run_until(PATIENCE, || self.world.running().is_empty()).is_err() {
+            self.world.violate("a lack of descriptors stops a member", member);
         }
     }
 

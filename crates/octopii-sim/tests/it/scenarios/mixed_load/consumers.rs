@@ -21,7 +21,7 @@ use octopii_vfs::{OpenMode, Vfs};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, duplex};
 
-use super::plan::{CHUNK, DISTANT, LARGE_REQUEST, STORES};
+use super::plan::{ABSENT, CHUNK, DISTANT, LARGE_REQUEST, MIRROR, STORES};
 use super::world::{GaugeGuard, HandlerGauges, Phase, Phases, content, create_file};
 
 pub(super) const CONSUMED: &str = "/consumed";
@@ -74,7 +74,8 @@ pub(super) fn install(
 }
 
 pub(super) fn shared_content(host: &str) -> Bytes {
-    content(host, 1000)
+    // These two are replicas of the same file.
+    content(if host == ABSENT { MIRROR } else { host }, 1000)
 }
 
 /// Begins to take messages after the load. Each is its own name.

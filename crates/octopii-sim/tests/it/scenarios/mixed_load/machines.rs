@@ -1,6 +1,7 @@
 //! The software of the nodes and the clients.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use futures_util::future::join_all;
 use octopii::rpc::RpcClient;
@@ -13,20 +14,20 @@ use tokio::time::sleep;
 use super::calls::{Call, DEADLINE, SMALL_REQUEST};
 use super::cluster_work::{self, RELEASE};
 use super::consumers::{self, ECHO, MEMORY, PIPE, SLOW_ECHO};
+use super::names::NameServer;
 use super::plan::{
-    BRANCH, CLIENT, DISTANT, FOLLOWER, Kind, LARGE_REQUEST, LEADER, Limits, Load, PUBLISHER,
-    STORES, STREAMS, WORKER,
+    BRANCH, CLIENT, FOLLOWER, Kind, LARGE_REQUEST, LEADER, Limits, Load, PUBLISHER, STREAMS,
+    all_nodes,
 };
-use super::slow_link;
 use super::transfers::Transfer;
 use super::world::{HandlerGauges, Operation, Phase, RunningNode, Verdict, World};
+use super::{dead_peer, open_files, slow_link};
 use crate::member::{self, NODES, PORT};
 use crate::scenarios::setup;
 
 pub(super) fn add_all(scenario: &mut Scenario, world: &Rc<World>) {
     let authority = ClusterAuthority::generate().unwrap();
-    let nodes = NODES.into_iter().chain(STORES).chain([WORKER, DISTANT, BRANCH]);
-    for (name, id) in nodes.zip(1..) {
+    for (name, id) in all_nodes().zip(1..) {
         let identity = authority.issue(id).unwrap();
         let world = Rc::clone(world);
         scenario.host(name, move |machine| {
@@ -35,7 +36,7 @@ pub(super) fn add_all(scenario: &mut Scenario, world: &Rc<World>) {
     }
 
     let rights = [Rights::default(), Rights::default().with_publish(RELEASE)];
-    for ((name, rights), id) in [CLIENT, PUBLISHER].into_iter().zip(rights).zip(10..) {
+    for ((name, rights), id) in [CLIENT, PUBLISHER].into_iter().zip(rights).zip(20..) {
         let identity = authority.issue_with(id, PeerRole::Client, &rights).unwrap();
         let world = Rc::clone(world);
         scenario.host(name, move |machine| {
@@ -53,7 +54,7 @@ async fn node(
     let mut config = config(&machine, identity, &world.plan.limits);
     config.wal = setup::small_log();
     config.transfer.max_unfinished_memory = world.plan.limits.max_unfinished_memory as u64;
-    let builder = OctopiiNode::builder(config);
+    let builder = OctopiiNode::builder(config).resolver(Arc::new(NameServer::new(&machine)));
     let handlers = HandlerGauges::default();
     let builder = consumers::install(builder, &machine, &world.phases(), &handlers)?;
     let uplink = (name == BRANCH).then_some(slow_link::UPLINK);
@@ -69,6 +70,8 @@ async fn node(
         application.run(),
         consumers::read_messages(&machine, &node, world.phases()),
         work_as_member(&machine, &node, &world),
+        dead_peer::run(&machine, &node, &world),
+        open_files::run(&machine, &node, &world),
     );
     Ok(())
 }

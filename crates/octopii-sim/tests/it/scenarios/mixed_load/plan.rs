@@ -19,6 +19,10 @@ pub(super) const STORES: [&str; 2] = ["store1", "store2"];
 pub(super) const DISTANT: &str = "distant";
 /// A node behind a slow link.
 pub(super) const BRANCH: &str = "branch";
+/// A replica that can be dead while the load lasts.
+pub(super) const ABSENT: &str = "absent";
+/// The healthy replica beside it.
+pub(super) const MIRROR: &str = "mirror";
 /// A client that holds a lock, and calls the members.
 pub(super) const CLIENT: &str = "client";
 /// A client that publishes the release.
@@ -53,6 +57,25 @@ pub(super) struct Plan {
     pub(super) release_delay: Duration,
     /// Whether the release has a file that needs a stream beside that of its directory.
     pub(super) has_large_release: bool,
+    /// Whether transfers and fetches name their peers by host names.
+    pub(super) uses_host_names: bool,
+    pub(super) dead_peer: Option<DeadPeer>,
+    pub(super) shortage: Option<Shortage>,
+}
+
+/// A member that can open hardly any further file for a while, after the load.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Shortage {
+    pub(super) member: &'static str,
+    pub(super) spare: u64,
+}
+
+/// How a node meets the dead replica.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DeadPeer {
+    pub(super) user: &'static str,
+    /// Whether the node has a connection to the replica when that dies.
+    pub(super) was_connected: bool,
 }
 
 /// The limits of every node.
@@ -139,8 +162,16 @@ impl Plan {
 
         let shortest_partition = Duration::from_millis(rng.below(2000));
         let release_delay = Duration::from_millis(rng.below(3000));
-        let mut plan =
-            Self { limits, loads, shortest_partition, release_delay, has_large_release: false };
+        let mut plan = Self {
+            limits,
+            loads,
+            shortest_partition,
+            release_delay,
+            has_large_release: false,
+            uses_host_names: false,
+            dead_peer: None,
+            shortage: None,
+        };
         if rng.one_in(6) {
             plan.fill_streams(busy, rng);
             if rng.one_in(2) {
@@ -148,6 +179,14 @@ impl Plan {
             }
             // A large file costs much time, so only these seeds have one.
             plan.has_large_release = rng.one_in(2);
+        }
+
+        plan.uses_host_names = rng.one_in(2);
+        if rng.one_in(2) {
+            plan.dead_peer = Some(DeadPeer { user: busy.from, was_connected: rng.one_in(2) });
+        }
+        if rng.one_in(3) {
+            plan.shortage = Some(Shortage { member: rng.pick(&NODES), spare: rng.below(4) });
         }
         plan
     }
@@ -181,6 +220,8 @@ impl fmt::Display for Plan {
         for Load { kind, route, count, delay } in &self.loads {
             writeln!(f, "{count} of {kind:?} from {} to {} after {delay:?}", route.from, route.to)?;
         }
+        writeln!(f, "host names: {}, dead peer: {:?}", self.uses_host_names, self.dead_peer)?;
+        writeln!(f, "lack of descriptors: {:?}", self.shortage)?;
         write!(f, "a partition of at least {:?}, ", self.shortest_partition)?;
         let size = if self.has_large_release { "large" } else { "small" };
         write!(f, "and a {size} release after {:?}", self.release_delay)
@@ -300,6 +341,10 @@ impl Route {
         let others = Vec::from_iter(nodes.into_iter().filter(|node| *node != from));
         Self { from, to: rng.pick(&others) }
     }
+}
+
+pub(super) fn all_nodes() -> impl Iterator<Item = &'static str> {
+    NODES.into_iter().chain(STORES).chain([WORKER, DISTANT, BRANCH, ABSENT, MIRROR])
 }
 
 /// Returns the part of a limit that calls with streams can use.

@@ -6,19 +6,18 @@
 //! - `Unfinished`. It must then get its chunk later.
 //! - `ReplicaBehind`, if the earlier chunks can have used up `transfer.max_unfinished_memory`.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use octopii::transfer::{AckLevel, Source};
-use octopii::{OctopiiNode, TransferError};
+use octopii::{Address, OctopiiNode, TransferError};
 use octopii_testkit::Machine;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
 use super::consumers::{CONSUMED, REPLICA, SHARED_DIR, SHARED_FILE, shared_content};
+use super::names;
 use super::plan::{CHUNK, Route, STORES};
 use super::world::{GaugeGuard, Phase, Verdict, World, content, create_file, expect_content};
-use crate::member::PORT;
 
 pub(super) const INBOX_DIR: &str = "/data/inbox";
 
@@ -91,7 +90,7 @@ impl Transfer<'_> {
         let held = self.world.quorum_chunks.enter();
         let counted = Bytes::from_owner(CountedChunk { content: chunk.clone(), _held: held });
         let replicas = [STORES[0], STORES[1], self.route.to];
-        let addresses = replicas.map(|name| self.machine.lookup(name, PORT));
+        let addresses = replicas.map(|name| names::address(self.machine, &self.world.plan, name));
         let sending = self.node().transfer_to_all(counted, addresses).quorum(2);
         let results = sending.purpose(REPLICA).name(self.name).await;
 
@@ -149,8 +148,8 @@ impl Transfer<'_> {
         self.world.node(self.route.from)
     }
 
-    fn peer(&self) -> SocketAddr {
-        self.machine.lookup(self.route.to, PORT)
+    fn peer(&self) -> Address {
+        names::address(self.machine, &self.world.plan, self.route.to)
     }
 
     fn path_in(&self, dir: &str) -> PathBuf {

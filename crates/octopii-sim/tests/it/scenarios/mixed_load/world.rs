@@ -48,6 +48,9 @@ pub(super) enum Phase {
     /// The application ends its streams, its handlers return, and its consumers read.
     Unloaded,
     Audit,
+    /// A member can open hardly any file.
+    WithoutDescriptors,
+    WithDescriptors,
 }
 
 /// Lets a task wait for a phase.
