@@ -7,12 +7,15 @@
 
 mod blobs;
 mod compactor;
+pub(crate) mod descriptors;
 pub(crate) mod disk_machine;
 mod error;
 mod gaps;
 mod heads;
 pub(crate) mod history;
+mod interruptions;
 pub(crate) mod lsm;
+mod manifests;
 pub(crate) mod simulated;
 pub(crate) mod state;
 mod uncached;
@@ -69,7 +72,8 @@ impl ValueHead {
 /// A sorted map on disk. Keys have 1 to 65,535 bytes. All methods block the thread.
 ///
 /// Each write is atomic, and durable on return. Damage is an error of the kind
-/// [`io::ErrorKind::InvalidData`].
+/// [`io::ErrorKind::InvalidData`]. A call that lacks a file descriptor may be repeated, except
+/// [`stage`](Self::stage).
 pub(crate) trait Store: Send {
     /// Returns the current content. Later writes do not change it.
     fn view(&self) -> Arc<dyn StoreView>;
@@ -141,6 +145,12 @@ pub(crate) trait StoreView: Send + Sync {
     /// Returns the current size of the whole store.
     fn size(&self) -> StoreSize {
         StoreSize::default()
+    }
+
+    /// Returns the same content with reads that fail if they lack a file descriptor, if this view
+    /// waits for one.
+    fn without_waiting(&self) -> Option<Arc<dyn StoreView>> {
+        None
     }
 
     /// Returns whether any read of this content has failed, or its verification.

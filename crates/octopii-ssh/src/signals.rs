@@ -57,16 +57,16 @@ impl StopSignal {
         Self(Box::pin(std::future::pending()))
     }
 
-    /// Also stops at the end of standard input.
-    pub fn or_end_of_input(self) -> Self {
+    /// Also stops at the end of standard input. Fails if the system refuses a thread.
+    pub fn or_end_of_input(self) -> io::Result<Self> {
         let (eof, at_eof) = oneshot::channel::<()>();
         // Use a separate thread, because a read from standard input cannot be cancelled.
-        std::thread::spawn(move || {
+        std::thread::Builder::new().spawn(move || {
             let mut nothing = [0; 1024];
             while matches!(io::stdin().read(&mut nothing), Ok(n) if n > 0) {}
             drop(eof);
-        });
-        self.or(Box::pin(async { at_eof.await.unwrap_or_default() }))
+        })?;
+        Ok(self.or(Box::pin(async { at_eof.await.unwrap_or_default() })))
     }
 
     fn or(self, other: BoxFuture<'static, ()>) -> Self {

@@ -8,7 +8,7 @@
 
 use std::any::Any;
 use std::future::Future;
-use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::panic::{AssertUnwindSafe, RefUnwindSafe, UnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -17,9 +17,11 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::blocking_pool::{BlockingPool, THREAD_RETRY};
 use crate::work_class::{PerClass, WorkClass};
 
 /// Handle to the tokio runtime that runs all tasks of an endpoint and of the layers above it. Its
@@ -49,7 +51,7 @@ enum BlockingMode {
     SharedPool,
     /// On the pool of `class`, or without a class on that of the runtime.
     ClassPools {
-        pools: Arc<PerClass<Handle>>,
+        pools: Arc<PerClass<BlockingPool>>,
         class: Option<WorkClass>,
     },
 }
@@ -66,13 +68,12 @@ impl Executor {
         Self::with_mode(handle, BlockingMode::SharedPool)
     }
 
-    /// Like [`new`](Self::new), but the blocking work of each class runs on the blocking pool of a
-    /// separate runtime. tokio has no other way to reserve threads.
+    /// Like [`new`](Self::new), but the blocking work of each class runs on its own pool.
     ///
     /// Work without a class stays on the pool of `handle`. That is the work which peers cause: the
     /// handlers of the application, and the policies for their pushes.
     #[doc(hidden)]
-    pub fn with_pools(handle: Handle, pools: PerClass<Handle>) -> Self {
+    pub fn with_pools(handle: Handle, pools: PerClass<BlockingPool>) -> Self {
         Self::with_mode(handle, BlockingMode::ClassPools { pools: Arc::new(pools), class: None })
     }
 
@@ -145,9 +146,9 @@ impl Executor {
     /// Runs blocking work, such as disk access or hashing, outside the async threads. Waits for the
     /// result.
     ///
-    /// A panic of `work` resumes in the caller. Dropping the returned future does not stop work
-    /// that has started. After the runtime has shut down, the work runs on the thread of the
-    /// caller.
+    /// If the system refuses a thread, the work waits for one. A panic of `work` resumes in the
+    /// caller. Dropping the returned future does not stop work that has started. After the runtime
+    /// has shut down, the work runs on the thread of the caller.
     pub fn blocking<T, W>(&self, work: W) -> impl Future<Output = T>
     where
         T: Send + 'static,
@@ -161,7 +162,7 @@ impl Executor {
             return work();
         }
         let work = Arc::new(Mutex::new(Some(work)));
-        match output(self.spawn_work(Arc::clone(&work)).await) {
+        match self.run_on_thread(&work).await {
             Some(output) => output,
             // The runtime is shutting down and never started the work. It drops this task too.
             None if self.is_own_task() => std::future::pending().await,
@@ -170,19 +171,41 @@ impl Executor {
         }
     }
 
-    fn spawn_work(&self, work: Arc<Mutex<Option<BlockingWork>>>) -> JoinHandle<ErasedOutput> {
-        let pool = match &self.blocking {
-            BlockingMode::ClassPools { pools, class: Some(class) } => &pools[*class],
-            _ => &self.handle,
-        };
+    /// Returns `None` if the pool shuts down before the work has started.
+    async fn run_on_thread(&self, work: &Arc<Mutex<Option<BlockingWork>>>) -> Option<ErasedOutput> {
+        if let BlockingMode::ClassPools { pools, class: Some(class) } = &self.blocking {
+            let job = self.job(work);
+            let (sender, outcome) = oneshot::channel();
+            // Without a caller, the output is dropped here, and its destructor can panic too.
+            let reporting = move || drop(sender.send(catch_unwind(AssertUnwindSafe(job))));
+            let contained = move || drop(catch_unwind(AssertUnwindSafe(reporting)));
+            pools[*class].submit(&self.handle, Box::new(contained));
+            return Some(outcome.await.ok()?.unwrap_or_else(|panic| resume_unwind(panic)));
+        }
+
+        loop {
+            // tokio panics if its pool has no thread, and the system refuses one.
+            let spawning = AssertUnwindSafe(|| self.handle.spawn_blocking(self.job(work)));
+            match catch_unwind(spawning).map_err(drop) {
+                Ok(task) => return output(task.await),
+                Err(()) => self.sleep(THREAD_RETRY).await,
+            }
+        }
+    }
+
+    fn job(
+        &self,
+        work: &Arc<Mutex<Option<BlockingWork>>>,
+    ) -> impl FnOnce() -> ErasedOutput + use<> {
+        let work = Arc::clone(work);
         let runtime = self.handle.clone();
         let permit = self.permit.0.as_ref().and_then(Weak::upgrade);
-        pool.spawn_blocking(move || {
+        move || {
             let _held = permit;
             // Code of the application can spawn tasks and timers, which a pool cannot run.
             let _entered = runtime.enter();
             run_once(&work)
-        })
+        }
     }
 
     /// Waits for `future`, but at most for `limit`. Returns `None` after that time, or if the
@@ -260,7 +283,7 @@ fn restore<T: 'static>(output: ErasedOutput) -> T {
 /// Returns the output of a task, or `None` if the task was cancelled. Resumes its panic.
 fn output(ended: Result<ErasedOutput, JoinError>) -> Option<ErasedOutput> {
     match ended {
-        Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
+        Err(e) if e.is_panic() => resume_unwind(e.into_panic()),
         ended => ended.ok(),
     }
 }

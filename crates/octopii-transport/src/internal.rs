@@ -3,6 +3,7 @@
 
 pub use crate::arrival::{ARRIVAL_PERIOD, keeps_arriving, time_on_slow_link, total_limit};
 pub use crate::backoff::Backoff;
+pub use crate::blocking_pool::BlockingPool;
 #[cfg(feature = "fuzzing")]
 pub use crate::bulk::fuzzing;
 pub use crate::bulk::{BulkRoute, MemoryLink};

@@ -21,6 +21,7 @@
 mod address;
 mod arrival;
 mod backoff;
+mod blocking_pool;
 mod bulk;
 mod congestion;
 mod connection;

@@ -96,6 +96,7 @@ layer! {
     fn metadata(path: &Path) -> Metadata;
     fn lock(path: &Path) -> Box<dyn LockGuard>;
     fn free_space(path: &Path) -> u64;
+    fn free_inodes(path: &Path) -> u64;
     fn open_dir(path: &Path) -> DirHandle;
     fn canonicalize(path: &Path) -> PathBuf;
 }

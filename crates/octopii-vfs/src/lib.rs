@@ -19,6 +19,7 @@
 mod acl;
 mod content;
 mod copy;
+mod descriptors;
 mod dir;
 mod durable;
 mod inode;
@@ -177,8 +178,15 @@ pub trait Vfs: Send + Sync + fmt::Debug + 'static {
     }
 
     /// Returns the free bytes available to this user on the file system that holds `path`, or
-    /// `u64::MAX` if it reports no size.
+    /// `u64::MAX` if it reports no size. A quota lowers the result, if the system reveals it.
     fn free_space(&self, path: &Path) -> io::Result<u64>;
+
+    /// Like [`free_space`](Self::free_space), but returns the number of files that this user can
+    /// still create.
+    fn free_inodes(&self, path: &Path) -> io::Result<u64> {
+        let _ = path;
+        Ok(u64::MAX)
+    }
 
     /// Opens a directory, so that everything beneath it can be accessed without following symlinks.
     /// Symlinks in `path` itself are followed. File systems that do not support this fail with

@@ -8,6 +8,8 @@ mod file;
 mod inode;
 mod lock;
 mod no_links;
+#[cfg(target_os = "linux")]
+mod quota;
 mod space;
 #[cfg(target_os = "linux")]
 mod syncfs;
@@ -27,6 +29,7 @@ use dir::RealDir;
 use file::RealFile;
 pub use file::clone_content;
 use no_links::open_without_links;
+use space::Room;
 use system::system;
 
 /// The operating system's file system. Creates files with mode 0600 and directories with mode 0700,
@@ -122,7 +125,11 @@ impl Vfs for RealVfs {
     }
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {
-        Ok(space::free_bytes(rustix::fs::statfs(path))?)
+        Ok(room(path)?.bytes)
+    }
+
+    fn free_inodes(&self, path: &Path) -> io::Result<u64> {
+        Ok(room(path)?.inodes)
     }
 
     fn open_dir(&self, path: &Path) -> io::Result<DirHandle> {
@@ -132,6 +139,16 @@ impl Vfs for RealVfs {
     fn canonicalize(&self, path: &Path) -> io::Result<PathBuf> {
         fs::canonicalize(path)
     }
+}
+
+fn room(path: &Path) -> io::Result<Room> {
+    let disk = rustix::fs::statfs(path);
+    let room = Room::of(disk)?;
+    #[cfg(target_os = "linux")]
+    if let Ok(disk) = &disk {
+        return Ok(room.min(quota::room(path, disk)?));
+    }
+    Ok(room)
 }
 
 fn metadata_of(m: &fs::Metadata) -> Metadata {

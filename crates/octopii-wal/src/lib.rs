@@ -35,6 +35,8 @@
 //! - **Reserved space:** on a full disk, truncation, metadata and purging work until the reserve of
 //!   the segment is used up. The reserve is a sixteenth of the segment, at most 32 KiB. A second
 //!   reserve of the same size serves purges that free a segment.
+//! - **Too many open files:** operations that need a new segment wait for a free descriptor, or
+//!   until the log is closed.
 //! - **Failed write or sync:** every pending operation fails with [`Error::Poisoned`] and may or
 //!   may not survive. The log never retries a failed sync. It accepts no operations until it is
 //!   opened again.

@@ -365,18 +365,22 @@ pub(crate) fn in_parallel<T: Sync, R: Send, E: Send>(
     }
     let next = AtomicUsize::new(0);
     let done = Mutex::new(BTreeMap::new());
-    crate::sync::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                while let Some((i, item)) = {
-                    let i = next.fetch_add(1, Ordering::Relaxed);
-                    items.get(i).map(|item| (i, item))
-                } {
-                    let result = work(item);
-                    lock(&done).insert(i, result);
-                }
-            });
+    let run = || {
+        loop {
+            let i = next.fetch_add(1, Ordering::Relaxed);
+            let Some(item) = items.get(i) else { break };
+            let result = work(item);
+            lock(&done).insert(i, result);
         }
+    };
+    crate::sync::thread::scope(|scope| {
+        for _ in 1..threads {
+            // The threads so far do the work of one that the system refuses.
+            if crate::sync::try_spawn(scope, run).is_err() {
+                break;
+            }
+        }
+        run();
     });
     std::mem::take(&mut *lock(&done)).into_values().collect()
 }

@@ -20,3 +20,15 @@ pub(crate) use std::{
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
+
+/// Starts a thread in `scope`. Fails if the system refuses it.
+pub(crate) fn try_spawn<'scope>(
+    scope: &'scope thread::Scope<'scope, '_>,
+    run: impl FnOnce() + Send + 'scope,
+) -> std::io::Result<()> {
+    #[cfg(all(test, shuttle))]
+    scope.spawn(run);
+    #[cfg(not(all(test, shuttle)))]
+    thread::Builder::new().spawn_scoped(scope, run)?;
+    Ok(())
+}

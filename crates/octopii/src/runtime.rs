@@ -10,9 +10,10 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use octopii_transport::Executor;
-use octopii_transport::internal::{PerClass, WorkClass};
-use parking_lot::Mutex;
+use octopii_transport::internal::{BlockingPool, PerClass};
+use parking_lot::{Mutex, RwLock};
 use tokio::runtime::{Builder, Handle, Runtime, worker_index};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, block_in_place, unconstrained};
@@ -29,6 +30,9 @@ use tokio::time::Instant;
 /// A node has a few threads in addition to these. Its write-ahead log has one thread. Its key-value
 /// store has one for writes, one for compactions, and a third while it verifies its files after the
 /// start.
+///
+/// If the system refuses a further thread, for example because of `ulimit -u`, the work waits until
+/// it gets one. Consensus continues on the threads that it has.
 #[derive(Debug, Clone)]
 pub struct OctopiiRuntime {
     threads: Arc<RuntimeThreads>,
@@ -41,7 +45,8 @@ pub struct RuntimeOptions {
     /// Number of worker threads, at least one. Default: 2.
     pub threads: usize,
     /// Maximum number of additional threads for one class of blocking work, such as disk access and
-    /// hashing. They start when needed and exit after ten idle seconds. Default: 64.
+    /// hashing. The first one starts with the runtime, and the others when needed. All but the
+    /// last one of a class exit after ten idle seconds. Default: 64.
     ///
     /// There are eight classes, so that none waits for the threads of another:
     ///
@@ -88,13 +93,22 @@ impl std::fmt::Debug for RuntimeOptions {
 
 #[derive(Debug, Default)]
 struct RuntimeThreads {
-    /// The runtime with the workers, and then the pool of each class. Empty for a runtime from a
-    /// handle or an executor, and after `shutdown`.
-    owned: Mutex<Vec<Runtime>>,
+    /// `None` for a runtime from a handle or an executor, and after `shutdown`.
+    owned: Mutex<Option<OwnedThreads>>,
+}
+
+#[derive(Debug)]
+struct OwnedThreads {
+    /// Has the workers, and the pool for blocking work without a class.
+    runtime: Runtime,
+    pools: PerClass<BlockingPool>,
 }
 
 /// Default of [`RuntimeOptions::blocking_threads`].
 const MAX_BLOCKING_THREADS: usize = 64;
+
+/// Pause between two empty jobs for the pool of tokio, whose threads exit after ten idle seconds.
+const KEEP_THREAD: Duration = Duration::from_secs(6);
 
 /// Longest sleep of `block_on` inside a runtime. tokio leaves the wake-up of `yield_now` to the
 /// blocked scheduler.
@@ -129,38 +143,43 @@ impl OctopiiRuntime {
 
     /// Like [`new`](Self::new), with all options. Returns an error instead of panicking.
     pub fn with_options(options: RuntimeOptions) -> io::Result<Self> {
+        let RuntimeOptions { threads, blocking_threads, name, prepare } = options;
         let counter = Arc::new(AtomicUsize::new(0));
-        let permits = (options.blocking_threads / 2).min(Semaphore::MAX_PERMITS);
-        let permits = Arc::new(Semaphore::new(permits));
-        let start = |builder: &mut Builder| {
-            let name = options.name.clone();
-            let counter = Arc::clone(&counter);
-            let permits = Arc::clone(&permits);
-            let prepare = options.prepare.clone();
-            builder
-                .max_blocking_threads(options.blocking_threads.max(1))
-                .thread_name_fn(move || {
-                    format!("{name}-{}", counter.fetch_add(1, Ordering::Relaxed))
-                })
-                .on_thread_start(move || {
-                    BLOCKING_PERMITS.with(|own| _ = own.set(Arc::clone(&permits)));
-                    prepare.iter().for_each(|prepare| prepare());
-                })
-                .build()
+        let next_name = move || format!("{name}-{}", counter.fetch_add(1, Ordering::Relaxed));
+        let permits = Arc::new(Semaphore::new((blocking_threads / 2).min(Semaphore::MAX_PERMITS)));
+        let on_start = move || {
+            BLOCKING_PERMITS.with(|own| _ = own.set(Arc::clone(&permits)));
+            prepare.iter().for_each(|prepare| prepare());
         };
 
-        // After an error, this stops the runtimes so far.
-        let mut threads = RuntimeThreads::default();
-        let owned = threads.owned.get_mut();
-        let workers = options.threads.max(1);
-        owned.push(start(Builder::new_multi_thread().worker_threads(workers).enable_all())?);
-        for _ in WorkClass::ALL {
-            // Nothing drives this runtime, so it has only the threads of its blocking pool.
-            owned.push(start(&mut Builder::new_current_thread())?);
-        }
-        let pools = PerClass::new(|class| owned[1 + class as usize].handle().clone());
-        let executor = Executor::with_pools(owned[0].handle().clone(), pools);
-        Ok(Self { threads: Arc::new(threads), executor })
+        let workers = threads.max(1);
+        let blocking_threads = blocking_threads.max(1);
+        check_threads(workers + 1)?;
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(workers)
+            .max_blocking_threads(blocking_threads)
+            .thread_name_fn(next_name.clone())
+            .on_thread_start(on_start.clone())
+            .enable_all()
+            .build()?;
+        let pools = PerClass::new(|_| {
+            let next_name = next_name.clone();
+            let on_start = on_start.clone();
+            BlockingPool::new(blocking_threads, move |run| {
+                let on_start = on_start.clone();
+                let running = move || {
+                    on_start();
+                    run();
+                };
+                thread::Builder::new().name(next_name()).spawn(running).map(drop)
+            })
+        });
+
+        let executor = Executor::with_pools(runtime.handle().clone(), pools.clone());
+        runtime.spawn_blocking(|| ());
+        runtime.spawn(keep_blocking_thread(executor.clone()));
+        let owned = Mutex::new(Some(OwnedThreads { runtime, pools }));
+        Ok(Self { threads: Arc::new(RuntimeThreads { owned }), executor })
     }
 
     /// Uses the threads of another tokio runtime. The owner of that runtime is responsible for
@@ -237,24 +256,29 @@ impl OctopiiRuntime {
     /// runtime from a handle or an executor. Shut down the nodes first, because this call drops
     /// their tasks.
     pub fn shutdown(&self, limit: Duration) {
-        let runtimes = self.threads.take();
-        if runtimes.is_empty() {
+        let Some(OwnedThreads { runtime, pools }) = self.threads.owned.lock().take() else {
             return;
-        }
+        };
+        // The caller's clock can be paused, or belong to another runtime.
+        let end = self.executor.deadline(limit);
+        let left = || end.saturating_duration_since(self.executor.now());
+
         // tokio does not permit this wait on a thread that runs async code, so a separate thread
         // waits.
-        let stop = move || {
-            let end = Executor::after(Instant::now(), limit);
-            for runtime in runtimes {
-                runtime.shutdown_timeout(end.saturating_duration_since(Instant::now()));
+        let mut runtime = Some(runtime);
+        thread::scope(|scope| {
+            let stop = || runtime.take().map(|runtime| runtime.shutdown_timeout(left()));
+            let builder = thread::Builder::new().name("octopii-shutdown".to_owned());
+            if let Err(error) = builder.spawn_scoped(scope, stop) {
+                tracing::debug!("cannot wait for the tasks of the runtime: {error}");
             }
-        };
-        let waiting = thread::Builder::new().name("octopii-shutdown".to_owned()).spawn(stop);
-        // If the thread could not start, the runtime was dropped together with the closure. A panic
-        // of the thread needs no further handling.
-        if let Ok(waiting) = waiting {
-            let _ = waiting.join();
+        });
+        if let Some(runtime) = runtime {
+            runtime.shutdown_background();
         }
+
+        pools.values().for_each(BlockingPool::close);
+        pools.values().for_each(|pool| pool.join(left()));
     }
 
     /// Returns the executor for the work of a node.
@@ -264,15 +288,40 @@ impl OctopiiRuntime {
     }
 }
 
-impl RuntimeThreads {
-    fn take(&self) -> Vec<Runtime> {
-        std::mem::take(&mut self.owned.lock())
+impl Drop for RuntimeThreads {
+    fn drop(&mut self) {
+        if let Some(OwnedThreads { runtime, pools }) = self.owned.get_mut().take() {
+            runtime.shutdown_background();
+            pools.values().for_each(BlockingPool::close);
+        }
     }
 }
 
-impl Drop for RuntimeThreads {
-    fn drop(&mut self) {
-        self.take().into_iter().for_each(Runtime::shutdown_background);
+/// Fails unless the system allows `count` further threads. tokio would panic.
+fn check_threads(count: usize) -> io::Result<()> {
+    let gate = RwLock::new(());
+    thread::scope(|scope| {
+        let closed = gate.write();
+        let mut threads = Vec::new();
+        // The system can count a thread for a moment after its end.
+        for _ in 0..=count {
+            threads.push(thread::Builder::new().spawn_scoped(scope, || drop(gate.read()))?);
+        }
+        drop(closed);
+        for thread in threads {
+            thread.join().expect("the thread only takes a lock");
+        }
+        Ok(())
+    })
+}
+
+/// Keeps one thread in the pool of tokio, which panics if it has none and the system refuses one.
+/// Each job also lets the pool try again to start a thread for the work in its queue.
+async fn keep_blocking_thread(executor: Executor) {
+    loop {
+        tokio::time::sleep(KEEP_THREAD).await;
+        // The first poll queues the job. Its end can be far away in a busy pool.
+        executor.blocking(|| ()).now_or_never();
     }
 }
 

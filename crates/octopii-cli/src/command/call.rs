@@ -154,7 +154,7 @@ async fn stream_requests(
     mut sender: Sender<Value>,
     responses: Responses<Value>,
 ) -> Result<(), CallError> {
-    let mut lines = requests(args.request.clone());
+    let mut lines = requests(args.request.clone())?;
     let sending = async {
         while let Some(line) = lines.recv().await {
             match sender.send(&parse(args, method, &line?)?).await {
@@ -199,10 +199,10 @@ fn parse(args: &CallArgs, method: &MethodInfo, text: &str) -> Result<Value, Fail
 }
 
 /// Returns the request from the command line, or else the lines of standard input.
-fn requests(typed: Option<String>) -> mpsc::Receiver<Result<String, Failure>> {
+fn requests(typed: Option<String>) -> Result<mpsc::Receiver<Result<String, Failure>>, Failure> {
     let (sender, receiver) = mpsc::channel(16);
     // Use a detached thread, because a read from a terminal cannot be interrupted.
-    std::thread::spawn(move || {
+    let reading = std::thread::Builder::new().spawn(move || {
         if let Some(line) = typed {
             let _ = sender.blocking_send(Ok(line));
             return;
@@ -218,7 +218,8 @@ fn requests(typed: Option<String>) -> mpsc::Receiver<Result<String, Failure>> {
             }
         }
     });
-    receiver
+    reading.map_err(|e| Failure::failed(format!("cannot start a thread: {e}")))?;
+    Ok(receiver)
 }
 
 fn print_method(output: Output, method: &MethodInfo) -> Result<(), Failure> {

@@ -57,7 +57,9 @@ pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), F
     // Listen for signals before writing to disk, so that a signal during recovery stops the node.
     let mut stop = StopSignal::listen_except_hangup()?;
     if until_eof {
-        stop = stop.or_end_of_input();
+        stop = stop
+            .or_end_of_input()
+            .map_err(|e| Failure::failed(format!("cannot start a thread: {e}")))?;
     }
     let mut hangup = listen(SignalKind::hangup())?;
     let http = config.http.clone();

@@ -16,6 +16,7 @@ use crate::protocol::types::{
     LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig,
 };
 use crate::snapshot::store::{SnapshotData, path_of};
+use crate::store::descriptors::can_wait_in_task;
 
 /// Maximum number of entries that are applied in one step.
 const STEP: usize = 16;
@@ -42,7 +43,10 @@ impl RaftMachine {
             entries.push((self.log.resolve(entry).await?, responder));
         }
 
-        let is_slow = entries.iter().any(|(entry, _)| self.shared.is_slow(entry));
+        let executor = &self.shared.executor;
+        let may_run_in_place = executor.is_simulated() || can_wait_in_task(executor.handle());
+        let is_slow =
+            !may_run_in_place || entries.iter().any(|(entry, _)| self.shared.is_slow(entry));
         let applying = self.shared.run_step(is_slow, move |shared, mut state| {
             for (entry, responder) in entries {
                 if is_slow {

@@ -105,11 +105,12 @@ impl SharedMachine {
 
         let vfs = Arc::clone(self.store.vfs());
         let dir = self.store.dir().to_owned();
+        let wait = self.store.wait.clone();
         let storing = move || match is_disputed {
             true => write_file_durable(&*vfs, &dispute_marker(&dir), &[]),
             false => remove_durably(&*vfs, &dir, &dispute_marker(&dir)),
         };
-        if let Err(error) = self.executor.blocking(storing).await {
+        if let Err(error) = self.executor.blocking(move || wait.retry(storing)).await {
             tracing::warn!("cannot update {}: {error}", dispute_marker(self.store.dir()).display());
         }
     }
@@ -160,7 +161,8 @@ impl SharedMachine {
         *self.forced_voters.lock() = None;
         let vfs = Arc::clone(self.store.vfs());
         let dir = self.store.dir().to_owned();
-        let storing = move || store_divergence(&*vfs, &dir, divergence);
+        let wait = self.store.wait.clone();
+        let storing = move || wait.retry(|| store_divergence(&*vfs, &dir, divergence));
         if let Err(error) = self.executor.blocking(storing).await {
             tracing::warn!("cannot update {}: {error}", self.marker().display());
         }

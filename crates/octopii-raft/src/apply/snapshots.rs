@@ -108,7 +108,9 @@ impl SharedMachine {
         let written = checkpoints.write(header, &mut changes);
         let latest = self.change(|state| {
             written.inspect(|latest| {
-                state.on_disk().expect(ON_DISK).end_checkpoint(Arc::clone(&latest.stored));
+                let state = state.on_disk().expect(ON_DISK);
+                state.end_checkpoint(Arc::clone(&latest.stored));
+                state.wait_for_descriptors(&self.store.wait);
             })
         })?;
         let header_bytes = latest.header_bytes;
@@ -118,7 +120,7 @@ impl SharedMachine {
 
     /// Fails unless the disk has room for `bytes` and for the log.
     pub(crate) fn check_space(&self, bytes: u64) -> io::Result<()> {
-        let free = self.store.vfs().free_space(self.store.dir())?;
+        let free = self.store.wait.retry(|| self.store.free_space())?;
         let needed = RESERVED_FOR_LOG + bytes;
         if free < needed {
             let message = format!(
@@ -188,7 +190,9 @@ impl SharedMachine {
         let replaced = self.change(|state| {
             let latest = committed?;
             state.header = latest.header.clone();
-            *state.on_disk().expect(ON_DISK) = latest.state();
+            let view = state.on_disk().expect(ON_DISK);
+            *view = latest.state();
+            view.wait_for_descriptors(&self.store.wait);
             let replaced = self.latest_checkpoint.lock().replace(latest);
             self.continue_from(&state.header, 0);
             Ok(replaced)
@@ -210,7 +214,13 @@ impl SharedMachine {
         meta: &SnapshotMeta,
         path: &Path,
     ) -> Result<VerifiedSnapshot, SnapshotError> {
-        let verified = file::open(&**self.store.vfs(), path)?;
+        let opening = || match file::open(&**self.store.vfs(), path) {
+            Err(SnapshotError::Io { source, .. }) => Err(source),
+            opened => Ok(opened),
+        };
+        let opened = self.store.wait.retry(opening);
+        let verified =
+            opened.map_err(|source| SnapshotError::Io { path: path.to_owned(), source })??;
         let what = if verified.header.meta != *meta {
             "its header does not match the snapshot that the sending member announced"
         } else if verified.header.is_store && !self.is_on_disk {

@@ -25,7 +25,7 @@ impl SharedMachine {
     /// Measures the room of this node. Blocks.
     pub(crate) fn measure_room(&self) -> io::Result<()> {
         let applied = *self.applied().borrow();
-        let free = self.store.vfs().free_space(self.store.dir())?;
+        let free = self.store.free_space()?;
         let (header_bytes, table_bytes) = self
             .latest_checkpoint
             .lock()

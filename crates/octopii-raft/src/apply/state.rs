@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii_transport::internal::{PerClass, WorkClass};
 use octopii_transport::{Executor, NodeId};
+use octopii_vfs::internal::lacks_descriptors;
 use openraft::EntryPayload;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, watch};
@@ -174,12 +175,14 @@ impl SharedMachine {
     ) -> Arc<Self> {
         let (application, checkpoints, latest) = match machine {
             OpenMachine::InMemory(machine) => (ApplicationState::InMemory(machine), None, None),
-            OpenMachine::OnDisk(machine, checkpoints, latest) => (
-                ApplicationState::OnDisk(machine, latest.state()),
-                Some(*checkpoints),
-                Some(*latest),
-            ),
+            OpenMachine::OnDisk(machine, mut checkpoints, latest) => {
+                let mut state = latest.state();
+                state.wait_for_descriptors(&store.wait);
+                checkpoints.wait = store.wait.clone();
+                (ApplicationState::OnDisk(machine, state), Some(*checkpoints), Some(*latest))
+            }
         };
+        store.wait.set_running(true);
         let header =
             latest.as_ref().map_or_else(SnapshotHeader::default, |latest| latest.header.clone());
         let (typed, disk_machine) = match &application {
@@ -577,7 +580,7 @@ impl From<MachineError> for ConsensusError {
     fn from(error: MachineError) -> Self {
         match error {
             MachineError::Rejected(rejected) => rejected.into(),
-            MachineError::Io(error) if error.kind() == REPLACED => {
+            MachineError::Io(error) if error.kind() == REPLACED || lacks_descriptors(&error) => {
                 Self::Unreadable(error.to_string())
             }
             MachineError::Io(_) => {

@@ -18,6 +18,7 @@ use crate::snapshot::header::SnapshotHeader;
 use crate::snapshot::segment::{SegmentEncoder, SegmentPosition};
 use crate::snapshot::stream::{self, StreamedParts};
 use crate::state_machine::kind::MachineKind;
+use crate::store::descriptors::DescriptorWait;
 use crate::store::disk_machine::DiskStateMachine;
 use crate::store::state::{KeyNamespace, StateView};
 use crate::store::{Entries, HEADER_KEY, MIN_HEADER, Store, StoreChanges, StoreView, damaged};
@@ -109,11 +110,12 @@ pub(crate) struct CheckpointStore {
     vfs: Arc<dyn Vfs>,
     record: PathBuf,
     staged: Option<StagedSnapshot>,
+    pub(crate) wait: DescriptorWait,
 }
 
 impl CheckpointStore {
     pub(crate) fn new(store: Box<dyn Store>, vfs: Arc<dyn Vfs>, dir: &Path) -> Self {
-        Self { store, vfs, record: record_path(dir), staged: None }
+        Self { store, vfs, record: record_path(dir), staged: None, wait: DescriptorWait::default() }
     }
 
     pub(crate) fn store(&mut self) -> &mut dyn Store {
@@ -122,7 +124,7 @@ impl CheckpointStore {
 
     pub(crate) fn latest(&self) -> io::Result<Checkpoint> {
         let stored = self.store.view();
-        let Some(bytes) = stored.get(HEADER_KEY)? else {
+        let Some(bytes) = self.wait.retry(|| stored.get(HEADER_KEY))? else {
             return Ok(Checkpoint {
                 header: SnapshotHeader { is_store: true, ..SnapshotHeader::default() },
                 stored,
@@ -146,12 +148,13 @@ impl CheckpointStore {
             .as_ref()
             .is_none_or(|staged| staged.header.meta.last_log_id <= header.meta.last_log_id)
         {
-            self.discard_staged()?;
+            let wait = self.wait.clone();
+            wait.retry(|| self.discard_staged())?;
         }
         let encoded = padded(&header);
         let header_bytes = encoded.len() as u64;
         changes.insert(HEADER_KEY.into(), Some(encoded));
-        self.store.apply(changes)?;
+        self.wait.retry(|| self.store.apply(changes))?;
         self.record(&header)?;
         Ok(Checkpoint { header, stored: self.store.view(), header_bytes })
     }
@@ -220,7 +223,7 @@ impl CheckpointStore {
         let complete = self.staged.take_if(|staged| staged.last.is_last);
         let StagedSnapshot { header, .. } =
             complete.ok_or_else(|| io::Error::other("the snapshot is incomplete"))?;
-        self.store.commit_staged(padded(&header))?;
+        self.wait.retry(|| self.store.commit_staged(padded(&header)))?;
         self.record(&header)?;
         self.latest()
     }
@@ -241,7 +244,7 @@ impl CheckpointStore {
         }
         .encode();
         bytes.extend(trailer(bytes.len() as u64, crc32c::crc32c(&bytes)));
-        write_file_durable(&*self.vfs, &self.record, &bytes)
+        self.wait.retry(|| write_file_durable(&*self.vfs, &self.record, &bytes))
     }
 }
 

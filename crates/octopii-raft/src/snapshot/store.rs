@@ -15,11 +15,17 @@ use crate::snapshot::checkpoint::{Checkpoint, StagingGuard};
 use crate::snapshot::file;
 use crate::snapshot::header::SnapshotHeader;
 use crate::state_machine::SnapshotSource;
+use crate::store::descriptors::DescriptorWait;
 
 /// Subdirectory for received snapshots that are not installed yet.
 const INCOMING: &str = "incoming";
 const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".snap";
+
+/// Below this number of free inodes, each counts as [`BYTES_PER_INODE`] of free space. The store
+/// then stops growing at about 256.
+const FEW_INODES: u64 = 2048;
+const BYTES_PER_INODE: u64 = 256 << 10;
 
 /// Location of a snapshot. openraft passes it around as the data of the snapshot.
 pub(crate) enum SnapshotData {
@@ -39,6 +45,7 @@ pub(crate) struct SnapshotStore {
     /// temporary file.
     writing: Mutex<()>,
     is_closed: AtomicBool,
+    pub(crate) wait: DescriptorWait,
 }
 
 #[derive(Debug, Default)]
@@ -115,11 +122,20 @@ impl SnapshotStore {
             files,
             writing: Mutex::default(),
             is_closed: AtomicBool::new(false),
+            wait: DescriptorWait::default(),
         })
     }
 
     pub(crate) fn vfs(&self) -> &Arc<dyn Vfs> {
         &self.vfs
+    }
+
+    /// Returns the free space in bytes. With few free inodes, it returns only as much as the files
+    /// of a node would hold, so that the reserve of space includes one of inodes.
+    pub(crate) fn free_space(&self) -> io::Result<u64> {
+        let bytes = self.vfs.free_space(&self.dir)?;
+        let inodes = self.vfs.free_inodes(&self.dir)?;
+        Ok(if inodes < FEW_INODES { bytes.min(inodes * BYTES_PER_INODE) } else { bytes })
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -170,6 +186,7 @@ impl SnapshotStore {
     /// written.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
+        self.wait.set_running(false);
         drop(self.writing.lock());
     }
 
@@ -179,7 +196,7 @@ impl SnapshotStore {
         let path = path_of(&self.dir, meta);
         if from != path {
             self.vfs.rename(from, &path)?;
-            self.vfs.sync_dir(&self.dir)?;
+            self.wait.retry(|| self.vfs.sync_dir(&self.dir))?;
         }
         self.adopt(meta, path);
         Ok(())

@@ -19,11 +19,13 @@ use fjall::compaction::Leveled;
 use lsm_tree::compaction::PullDown;
 use lsm_tree::table::filter::standard_bloom::Builder as BloomFilter;
 use lsm_tree::{AbstractTree, AnyTree, Guard, SeqNo};
+use octopii_vfs::internal::lacks_descriptors;
 use octopii_vfs::{RealVfs, Vfs};
 
 use super::StoreChanges;
 use super::blobs::{BlobGarbageCollector, MIN_VALUE, decode_pointer, has_unused_file};
 use super::error::convert;
+use super::interruptions::Interruptions;
 use super::views::OpenViews;
 
 /// Number of writes that one compaction merges. The first level holds as many tables.
@@ -53,6 +55,8 @@ type OldVersions = BTreeMap<u64, Box<dyn Send>>;
 pub(super) struct Compactor {
     thread: Option<JoinHandle<io::Result<OldVersions>>>,
     is_stopped: Arc<AtomicBool>,
+    /// Interrupted compactions, and the interrupted writes beside them.
+    pub(super) interruptions: Interruptions,
     /// Size of the entries in the lower levels that were deleted since the latest full compaction.
     deleted_bytes: u64,
     /// Whether the thread has begun with a full compaction.
@@ -143,6 +147,12 @@ impl Compactor {
         self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
     }
 
+    /// Returns whether the next write must wait for a compaction.
+    pub(super) fn is_lagging(&self, tree: &AnyTree) -> bool {
+        let limit = if self.is_full { MAX_UNMERGED_WHILE_FULL } else { MAX_UNMERGED };
+        tree.l0_run_count() >= limit
+    }
+
     /// Starts the compactions that are due, and waits if they lag. Fails if an earlier one has
     /// failed.
     #[expect(clippy::disallowed_methods, reason = "the simulator has another store")]
@@ -155,24 +165,50 @@ impl Compactor {
         loop {
             if !self.is_running() {
                 let old = self.join()?;
-                let is_stopped = Arc::clone(&self.is_stopped);
                 let is_full = self.begins_full(views, keyspace, collector)?;
                 self.is_full = is_full;
                 if is_full {
                     self.deleted_bytes = 0;
                 }
-                let views = views.clone();
-                let keyspace = keyspace.clone();
-                let thread = std::thread::Builder::new().name("octopii-compact".to_owned());
-                self.thread = Some(
-                    thread.spawn(move || compact(&views, &keyspace, old, is_full, &is_stopped))?,
-                );
+                let compaction = Compaction {
+                    views: views.clone(),
+                    keyspace: keyspace.clone(),
+                    interruptions: self.interruptions.clone(),
+                    is_stopped: Arc::clone(&self.is_stopped),
+                    is_full,
+                };
+                self.start(compaction, old)?;
             }
-            let limit = if self.is_full { MAX_UNMERGED_WHILE_FULL } else { MAX_UNMERGED };
-            if keyspace.tree.l0_run_count() < limit {
+            if !self.is_lagging(&keyspace.tree) {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Runs `compaction` on a new thread, or on this one if the system refuses that.
+    fn start(&mut self, compaction: Compaction, old: OldVersions) -> io::Result<()> {
+        let on_thread = compaction.clone();
+        let thread = std::thread::Builder::new().name("octopii-compact".to_owned());
+        match thread.spawn(move || on_thread.run(old)) {
+            Ok(thread) => self.thread = Some(thread),
+            Err(error) => {
+                tracing::debug!("compacting without a further thread: {error}");
+                compaction.run(OldVersions::new())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the current step. A lack of descriptors is no error here, because
+    /// [`interruptions`](Self::interruptions) has recorded it.
+    pub(super) fn pause(&mut self) -> io::Result<()> {
+        self.is_stopped.store(true, Ordering::Relaxed);
+        let joined = self.join();
+        self.is_stopped.store(false, Ordering::Relaxed);
+        match joined {
+            Err(error) if !lacks_descriptors(&error) => Err(error),
+            _ => Ok(()),
         }
     }
 
@@ -184,51 +220,63 @@ impl Compactor {
 
 impl Drop for Compactor {
     fn drop(&mut self) {
-        self.is_stopped.store(true, Ordering::Relaxed);
-        if let Err(error) = self.join() {
+        if let Err(error) = self.pause() {
             tracing::warn!("cannot compact the store: {error}");
         }
     }
 }
 
-fn compact(
-    views: &OpenViews,
-    keyspace: &Keyspace,
-    mut old: OldVersions,
-    mut is_full: bool,
-    is_stopped: &AtomicBool,
-) -> io::Result<OldVersions> {
-    let tree = &keyspace.tree;
-    while !is_stopped.load(Ordering::Relaxed) {
-        let before = tree.current_version();
-        let table_size = table_size(tree);
-        let oldest_view = views.oldest();
-        if is_full {
-            tree.major_compact(table_size, oldest_view).map_err(convert)?;
-        } else {
-            tree.compact(strategy(table_size), oldest_view).map_err(convert)?;
+/// The compactions that are due after one write.
+#[derive(Clone)]
+struct Compaction {
+    views: OpenViews,
+    keyspace: Keyspace,
+    interruptions: Interruptions,
+    is_stopped: Arc<AtomicBool>,
+    /// Whether the first one is a full compaction.
+    is_full: bool,
+}
+
+impl Compaction {
+    fn run(&self, mut old: OldVersions) -> io::Result<OldVersions> {
+        let keyspace = &self.keyspace;
+        let tree = &keyspace.tree;
+        let mut is_full = self.is_full;
+        while !self.is_stopped.load(Ordering::Relaxed) {
+            let before = tree.current_version();
+            let table_size = table_size(tree);
+            let oldest_view = self.views.oldest();
+            if is_full {
+                self.step(|| tree.major_compact(table_size, oldest_view))?;
+            } else {
+                self.step(|| tree.compact(strategy(table_size), oldest_view))?;
+            }
+            let has_changed = tree.current_version().id() != before.id();
+            if has_changed && has_unused_file(tree)? {
+                // fjall removes such files only in the following merge. Level 1 is empty, so this
+                // one copies nothing.
+                self.step(|| tree.compact(Arc::new(PullDown(1, 1)), oldest_view))?;
+            }
+            tree.get_version_history_lock()
+                .maintenance(keyspace.path(), oldest_view)
+                .map_err(convert)?;
+            old = old.split_off(
+                &tree.current_version().id().saturating_sub(tree.version_free_list_len() as u64),
+            );
+            // The regular strategy gives up if no table of its chosen level fits. Writes must not
+            // wait for it then.
+            is_full = !has_changed && before.l0().run_count() >= MAX_UNMERGED;
+            if !has_changed && !is_full {
+                break;
+            }
+            old.insert(before.id(), Box::new(before));
         }
-        let has_changed = tree.current_version().id() != before.id();
-        if has_changed && has_unused_file(tree)? {
-            // fjall removes such files only in the following merge. Level 1 is empty, so this one
-            // copies nothing.
-            tree.compact(Arc::new(PullDown(1, 1)), oldest_view).map_err(convert)?;
-        }
-        tree.get_version_history_lock()
-            .maintenance(keyspace.path(), oldest_view)
-            .map_err(convert)?;
-        old = old.split_off(
-            &tree.current_version().id().saturating_sub(tree.version_free_list_len() as u64),
-        );
-        // The regular strategy gives up if no table of its chosen level fits. Writes must not wait
-        // for it then.
-        is_full = !has_changed && before.l0().run_count() >= MAX_UNMERGED;
-        if !has_changed && !is_full {
-            break;
-        }
-        old.insert(before.id(), Box::new(before));
+        Ok(old)
     }
-    Ok(old)
+
+    fn step(&self, compact: impl FnOnce() -> lsm_tree::Result<()>) -> io::Result<()> {
+        self.interruptions.watch(&self.keyspace, || compact().map_err(convert))
+    }
 }
 
 /// Returns the size of all tables.

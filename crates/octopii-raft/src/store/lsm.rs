@@ -11,7 +11,7 @@ mod options;
 
 use std::io;
 use std::io::ErrorKind::{NotFound, QuotaExceeded, StorageFull};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,17 +19,20 @@ use bytes::Bytes;
 use fjall::{Database, Keyspace, Readable, Snapshot};
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
 use lsm_tree::{AbstractTree, AnyTree, Guard, InternalValue, SeqNo, Slice, ValueType};
+use octopii_transport::internal::DescriptorPermit;
+use octopii_vfs::internal::lacks_descriptors;
 use octopii_vfs::{RealVfs, Vfs};
 
 use super::blobs::{self, BlobGarbageCollector};
 use super::compactor::{Compactor, idle_strategy, live_table_bytes, table_bytes};
 use super::error::convert;
 use super::heads::{self, ValueHeads};
-use super::verify::{StoreVerifier, explain_failed_open, verify_files, verify_manifests};
+use super::interruptions::{close_files, marking};
+use super::verify::{StoreVerifier, explain_failed_open, verify_files};
 use super::views::OpenViews;
 use super::{
     Entries, HEADER_KEY, Store, StoreChanges, StoreKey, StoreSize, StoreView, ValueHead, damaged,
-    uncached,
+    manifests, uncached,
 };
 use crate::old_data;
 
@@ -46,6 +49,10 @@ const MAX_RECLAIMED: u64 = 256 << 20;
 /// Maximum number of staged entries in one write, which keeps their heads in memory.
 const MAX_STAGED: usize = 1 << 20;
 
+/// Maximum number of files that stay open for reads. They take at most a quarter of the limit of
+/// open files, because a command would wait for ever for the descriptors of its own store.
+const MAX_OPEN_FILES: usize = 256;
+
 /// Time that a start waits for the verification of the files.
 const VERIFY_WAIT: Duration = Duration::from_secs(1);
 
@@ -55,6 +62,8 @@ pub(crate) struct LsmStore {
     keyspace: Keyspace,
     /// Holds the staged entries.
     spare: Option<Keyspace>,
+    /// Keyspaces whose deletion has lacked a file descriptor.
+    obsolete: Vec<Keyspace>,
     /// Highest key in `spare`, or `None` if it is unused.
     last_staged: Option<StoreKey>,
     /// Name of the newest keyspace.
@@ -74,7 +83,7 @@ impl LsmStore {
                 "the working directory is gone: start this process from a directory that exists",
             )
         })?;
-        verify_manifests(dir)?;
+        manifests::verify(dir)?;
         let mut database = open_database(dir, cache_bytes)?;
         let outdated =
             old_data::outdated_keyspaces(&database, options::current).map_err(convert)?;
@@ -98,6 +107,7 @@ impl LsmStore {
             collector: BlobGarbageCollector::default(),
             keyspace: keyspace(&database, numbers.first().copied().unwrap_or(0))?,
             spare: None,
+            obsolete: Vec::new(),
             last_staged: None,
             last_number: numbers.last().copied().unwrap_or(0),
             views: OpenViews::new(&database),
@@ -127,11 +137,12 @@ impl LsmStore {
     /// fjall would reuse its id, and later take that keyspace for deleted.
     fn renew_spare(&mut self) -> io::Result<Keyspace> {
         let number = self.last_number + 1;
-        let new = match (keyspace(&self.database, number), &self.spare) {
+        let create = || marking(&self.keyspace, || keyspace(&self.database, number));
+        let new = match (create(), &self.spare) {
             // The staged entries must make room for their replacement.
             (Err(error), Some(old)) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
                 remove_content(old)?;
-                keyspace(&self.database, number)?
+                create()?
             }
             (created, _) => created?,
         };
@@ -141,7 +152,8 @@ impl LsmStore {
     }
 
     fn set_spare(&mut self, new: Keyspace) -> io::Result<()> {
-        self.spare.replace(new).map_or(Ok(()), |old| delete(&self.database, old))
+        self.obsolete.extend(self.spare.replace(new));
+        self.delete_obsolete()
     }
 
     fn switch_to(&mut self, spare: Keyspace) -> io::Result<()> {
@@ -150,7 +162,42 @@ impl LsmStore {
         self.spare = None;
         self.last_staged = None;
         self.verifier = self.verifier.renew();
-        delete(&self.database, std::mem::replace(&mut self.keyspace, spare))
+        self.obsolete.push(std::mem::replace(&mut self.keyspace, spare));
+        self.delete_obsolete()
+    }
+
+    /// Deletes the obsolete keyspaces. Without a file descriptor, it leaves them to the next write.
+    fn delete_obsolete(&mut self) -> io::Result<()> {
+        while let Some(old) = self.obsolete.last() {
+            match marking(old, || delete(&self.database, old.clone())) {
+                Err(error) if lacks_descriptors(&error) => break,
+                deleted => deleted?,
+            }
+            self.obsolete.pop();
+        }
+        Ok(())
+    }
+
+    /// Undoes the writes that have lacked a file descriptor, and catches up with the compactions.
+    fn recover(&mut self) -> io::Result<()> {
+        if !self.compactor.interruptions.is_empty() {
+            self.compactor.pause()?;
+            self.compactor.interruptions.undo(&self.keyspace)?;
+        }
+        if self.compactor.is_lagging(&self.keyspace.tree) {
+            self.compactor.keep_up(&self.views, &self.keyspace, &self.collector)?;
+        }
+        self.delete_obsolete()
+    }
+
+    /// Collects garbage and compacts after a write of `changes`, which have `bytes`.
+    fn maintain(&mut self, changes: &StoreChanges, bytes: u64) -> io::Result<()> {
+        let free = RealVfs.free_space(self.keyspace.path())?;
+        let percent =
+            blobs::garbage_percent(free.saturating_sub(RESERVED), self.keyspace.disk_space());
+        self.collect_garbage(blobs::budget(bytes), RESERVED, percent)?;
+        self.compactor.count_deleted(&self.keyspace.tree, changes)?;
+        self.compactor.keep_up(&self.views, &self.keyspace, &self.collector)
     }
 
     /// Writes the live values of some blob files again, and leaves `reserved` bytes free. They get
@@ -158,22 +205,25 @@ impl LsmStore {
     fn collect_garbage(&mut self, budget: u64, reserved: u64, min_percent: u64) -> io::Result<()> {
         let room = RealVfs.free_space(self.keyspace.path())?.saturating_sub(reserved) / 2;
         let tree = &self.keyspace.tree;
-        self.collector.empty_files(tree, budget.min(room), min_percent, |values| {
-            ingest(
-                &self.database,
-                &self.keyspace,
-                values.map(|live| live.map(|(key, value)| (key, Some(value)))),
-            )
-            .map(drop)
-        })
+        let emptied = self.collector.empty_files(tree, budget.min(room), min_percent, |values| {
+            let changes = values.map(|live| live.map(|(key, value)| (key, Some(value))));
+            let writing = || ingest(&self.database, &self.keyspace, changes);
+            self.compactor.interruptions.watch(&self.keyspace, writing).map(drop)
+        });
+        // No compaction may outlast a call with an interrupted write; see `Interruptions::undo`.
+        if !self.compactor.interruptions.is_empty() {
+            self.compactor.pause()?;
+        }
+        emptied
     }
 }
 
 fn open_database(dir: &Path, cache_bytes: u64) -> io::Result<Database> {
+    let open_files = MAX_OPEN_FILES.min(DescriptorPermit::open_file_limit() / 4);
     let opening = || {
         Database::builder(dir)
             .cache_size(cache_bytes)
-            .max_cached_files(Some(256))
+            .max_cached_files(Some(open_files))
             .worker_threads(1)
             .open()
     };
@@ -201,32 +251,17 @@ fn remove_content(keyspace: &Keyspace) -> io::Result<()> {
         Err(error) if error.kind() != NotFound => return Err(error),
         _ => RealVfs.sync_dir(keyspace.path())?,
     }
-    close_files(keyspace)?.iter().try_for_each(|file| RealVfs.remove_file(file))
-}
-
-/// Closes the tables and blob files of a keyspace, and returns their paths. fjall would leave them
-/// open after their deletion, and they would keep their disk space.
-fn close_files(keyspace: &Keyspace) -> io::Result<Vec<PathBuf>> {
-    let blobs = keyspace.is_kv_separated().then_some(BLOBS_FOLDER);
-    let mut paths = Vec::new();
-    for folder in [TABLES_FOLDER].into_iter().chain(blobs) {
-        for file in std::fs::read_dir(keyspace.path().join(folder))? {
-            let file = file?;
-            if let Some(open_files) = &keyspace.tree.tree_config().descriptor_table
-                && let Ok(number) = file.file_name().to_string_lossy().parse::<u64>()
-            {
-                let id = (keyspace.tree.id(), number).into();
-                open_files.remove_for_table(&id);
-                open_files.remove_for_blob_file(&id);
-            }
-            paths.push(file.path());
-        }
+    for folder in [TABLES_FOLDER, BLOBS_FOLDER] {
+        close_files(keyspace, folder)?
+            .iter()
+            .try_for_each(|(_, file)| RealVfs.remove_file(file))?;
     }
-    Ok(paths)
+    Ok(())
 }
 
 fn delete(database: &Database, keyspace: Keyspace) -> io::Result<()> {
-    close_files(&keyspace)?;
+    close_files(&keyspace, TABLES_FOLDER)?;
+    close_files(&keyspace, BLOBS_FOLDER)?;
     database.delete_keyspace(keyspace).map_err(convert)
 }
 
@@ -282,21 +317,17 @@ impl Store for LsmStore {
     }
 
     fn apply(&mut self, changes: &StoreChanges) -> io::Result<()> {
+        self.recover().inspect_err(|error| self.verifier.record(error))?;
         self.compactor.begin_write(self.database.seqno());
-        let bytes = ingest(
-            &self.database,
-            &self.keyspace,
-            changes.iter().map(|(key, value)| Ok((key.clone(), value.as_deref()))),
-        )?;
-        RealVfs
-            .free_space(self.keyspace.path())
-            .map(|free| {
-                blobs::garbage_percent(free.saturating_sub(RESERVED), self.keyspace.disk_space())
-            })
-            .and_then(|percent| self.collect_garbage(blobs::budget(bytes), RESERVED, percent))
-            .and_then(|()| self.compactor.count_deleted(&self.keyspace.tree, changes))
-            .and_then(|()| self.compactor.keep_up(&self.views, &self.keyspace, &self.collector))
-            .inspect_err(|_| self.verifier.record_failure())
+        let entries = changes.iter().map(|(key, value)| Ok((key.clone(), value.as_deref())));
+        let writing = || ingest(&self.database, &self.keyspace, entries);
+        let bytes = self.compactor.interruptions.watch(&self.keyspace, writing)?;
+
+        match self.maintain(changes, bytes) {
+            // The changes are durable, and the next write catches up with the rest.
+            Err(error) if lacks_descriptors(&error) => Ok(()),
+            maintained => maintained.inspect_err(|error| self.verifier.record(error)),
+        }
     }
 
     fn stage(&mut self, entries: Entries<'_>) -> io::Result<()> {
@@ -320,11 +351,8 @@ impl Store for LsmStore {
 
     fn commit_staged(&mut self, header: Bytes) -> io::Result<()> {
         let spare = self.spare()?;
-        ingest(
-            &self.database,
-            &spare,
-            std::iter::once(Ok((HEADER_KEY.into(), Some(&header[..])))),
-        )?;
+        let header = std::iter::once(Ok((HEADER_KEY.into(), Some(&header[..]))));
+        marking(&spare, || ingest(&self.database, &spare, header))?;
         self.switch_to(spare)
     }
 
@@ -336,6 +364,7 @@ impl Store for LsmStore {
     }
 
     fn reclaim(&mut self, has_deletions: bool) -> io::Result<bool> {
+        self.recover()?;
         if self.compactor.has_old_view(&self.views) {
             return Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
@@ -386,21 +415,20 @@ impl StoreView for LsmView {
     }
 
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
-        let value =
-            self.snapshot.get(&self.keyspace, key).inspect_err(|_| self.verifier.record_failure());
-        Ok(value.map_err(convert)?.map(Bytes::from_owner))
+        let value = self.snapshot.get(&self.keyspace, key).map_err(convert);
+        Ok(value.inspect_err(|error| self.verifier.record(error))?.map(Bytes::from_owner))
     }
 
     fn get_once(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         let value = uncached::get(&self.keyspace.tree, key, self.snapshot.seqno());
-        Ok(value.inspect_err(|_| self.verifier.record_failure())?.map(Bytes::from_owner))
+        Ok(value.inspect_err(|error| self.verifier.record(error))?.map(Bytes::from_owner))
     }
 
     fn head(&self, key: &[u8]) -> io::Result<Option<ValueHead>> {
         let entry = self.keyspace.tree.get_internal_entry(key, self.snapshot.seqno());
         Ok(entry
-            .inspect_err(|_| self.verifier.record_failure())
-            .map_err(convert)?
+            .map_err(convert)
+            .inspect_err(|error| self.verifier.record(error))?
             .as_ref()
             .map(heads::decode))
     }
@@ -437,6 +465,8 @@ impl StoreView for LsmView {
     }
 }
 
+#[cfg(test)]
+mod few_descriptors;
 #[cfg(test)]
 mod power_cuts;
 #[cfg(test)]

@@ -68,8 +68,8 @@ impl Store for SimulatedStore {
     }
 
     fn commit_staged(&mut self, header: Bytes) -> io::Result<()> {
-        let content = std::mem::take(&mut self.staged).update(HEADER_KEY.into(), Some(header));
-        self.write(content)
+        self.write(self.staged.update(HEADER_KEY.into(), Some(header)))?;
+        self.discard_staged()
     }
 
     fn discard_staged(&mut self) -> io::Result<()> {

@@ -17,6 +17,7 @@ use bytes::{Buf, BufMut, Bytes};
 pub(super) use self::search::Values;
 use crate::protocol::types::StoredMembership;
 use crate::state_machine::Rejected;
+use crate::store::descriptors::{DescriptorWait, WaitingView};
 use crate::store::gaps::{GapReports, KeyGaps};
 use crate::store::{Entries, StoreChanges, StoreKey, StoreView, ValueHead, damaged};
 
@@ -165,6 +166,12 @@ impl StateView {
             has_signalled: true,
             failure: Arc::default(),
         }
+    }
+
+    /// Lets the reads of this view wait for file descriptors, until the next checkpoint has ended.
+    /// A command cannot fail without stopping its node.
+    pub(crate) fn wait_for_descriptors(&mut self, wait: &DescriptorWait) {
+        self.stored = Arc::new(WaitingView { view: Arc::clone(&self.stored), wait: wait.clone() });
     }
 
     pub(crate) fn read(&self, key: &[u8]) -> io::Result<Option<Bytes>> {

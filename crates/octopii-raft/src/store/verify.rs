@@ -5,8 +5,7 @@
 //! next start then waits for the whole verification, and so repairs the store.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, BufReader, ErrorKind};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,16 +13,15 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use bytes::Buf;
-use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::file::{BLOBS_FOLDER, TABLES_FOLDER};
 use lsm_tree::{AbstractTree, AnyTree, BlobFile, Table};
-use octopii_vfs::internal::{read_file, write_file_durable};
+use octopii_vfs::internal::{lacks_descriptors, write_file_durable};
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 use parking_lot::Mutex;
-use rustix::io::Errno;
 
 use super::blobs::{decode_pointer, read_records};
 use super::error::{convert, mismatch};
+use super::manifests::checksum;
 use super::{HOW_TO_REPAIR, REPLACED, damaged};
 
 /// Verifies a store, and records its failures. Dropping it ends the verification.
@@ -63,7 +61,7 @@ impl StoreVerifier {
         let is_replaced = Arc::clone(&self.is_replaced);
         move |error| match verifier.upgrade() {
             Some(verifier) => {
-                verifier.record_failure();
+                verifier.record(&error);
                 error
             }
             None if is_replaced.load(Ordering::SeqCst) => io::Error::new(
@@ -99,12 +97,16 @@ impl StoreVerifier {
             if let Err(error) = done.send(result).or_else(|unsent| unsent.0)
                 && let Some(verifier) = verifier.upgrade()
             {
-                verifier.record_failure();
-                tracing::error!("cannot verify the store: {error}. {HOW_TO_REPAIR}");
+                verifier.record(&error);
+                if lacks_descriptors(&error) {
+                    tracing::warn!("the verification of the store has ended early: {error}");
+                } else {
+                    tracing::error!("cannot verify the store: {error}. {HOW_TO_REPAIR}");
+                }
             }
         })?;
         match result.recv_timeout(wait) {
-            Ok(result) => result.inspect_err(|_| self.record_failure()),
+            Ok(result) => result.inspect_err(|error| self.record(error)),
             Err(RecvTimeoutError::Timeout) => Ok(()),
             Err(RecvTimeoutError::Disconnected) => {
                 Err(io::Error::other("the verification has panicked"))
@@ -114,6 +116,13 @@ impl StoreVerifier {
 
     pub(super) fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Relaxed)
+    }
+
+    /// Records a failure, unless `error` says nothing about the files.
+    pub(super) fn record(&self, error: &io::Error) {
+        if !lacks_descriptors(error) {
+            self.record_failure();
+        }
     }
 
     /// Makes the next start wait for the whole verification.
@@ -126,30 +135,6 @@ impl StoreVerifier {
                 Err(error) => tracing::warn!("cannot write {}: {error}", self.marker.display()),
             }
         }
-    }
-}
-
-/// Verifies the lists of tables in the store at `dir`. fjall records their checksums, but does not
-/// compare them.
-pub(super) fn verify_manifests(dir: &Path) -> io::Result<()> {
-    let verify = |keyspace: &Path| {
-        let mut current = &read_file(&RealVfs, &keyspace.join("current"), 1024)?[..];
-        let manifest = keyspace.join(format!("v{}", current.try_get_u64_le().unwrap_or(0)));
-        if Ok(checksum(&manifest)?) == current.try_get_u128_le() {
-            Ok(())
-        } else {
-            Err(mismatch(&manifest))
-        }
-    };
-    // Files are missing in a new store, and after an interrupted replacement. fjall knows which
-    // ones it needs.
-    let ignore_missing =
-        |error: io::Error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) };
-    match std::fs::read_dir(dir.join("keyspaces")) {
-        Ok(mut all) => {
-            all.try_for_each(|keyspace| verify(&keyspace?.path()).or_else(ignore_missing))
-        }
-        Err(error) => ignore_missing(error),
     }
 }
 
@@ -250,29 +235,16 @@ fn verify_references(
     Err(missing())
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the files of fjall are always on the real file system"
-)]
-fn checksum(path: &Path) -> io::Result<u128> {
-    let mut hasher = ChecksummedWriter::new(io::sink());
-    match io::copy(&mut BufReader::with_capacity(256 << 10, File::open(path)?), &mut hasher) {
-        Ok(_) => Ok(hasher.checksum().into_u128()),
-        // A bad sector, or a failed checksum of the file system.
-        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::BADMSG)) => {
-            Err(damaged(format!("{} is unreadable: {error}", path.display())))
-        }
-        Err(error) => Err(error),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
     use std::iter::once;
     use std::os::unix::fs::FileExt;
 
     use bytes::Bytes;
     use octopii_testkit::eventually_blocking;
+    use octopii_vfs::internal::read_file;
+    use rustix::io::Errno;
 
     use super::*;
     use crate::store::lsm::LsmStore;

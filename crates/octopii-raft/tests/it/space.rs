@@ -145,6 +145,8 @@ async fn idle_node_frees_the_space_of_deleted_values() {
 struct Volumes {
     disk: Arc<dyn Vfs>,
     free: [AtomicU64; 3],
+    /// The same for all nodes.
+    free_inodes: AtomicU64,
 }
 
 const LARGE: u64 = 1 << 40;
@@ -158,12 +160,20 @@ impl VfsLayer for Volumes {
         let volume = (1..).zip(&self.free).find(|(id, _)| path.starts_with(format!("/node-{id}")));
         Ok(volume.map_or(LARGE, |(_, free)| free.load(Ordering::Relaxed)))
     }
+
+    fn free_inodes(&self, _: &Path) -> std::io::Result<u64> {
+        Ok(self.free_inodes.load(Ordering::Relaxed))
+    }
 }
 
 impl Volumes {
     fn mount(cluster: &mut Cluster) -> Arc<Self> {
         let disk = Arc::clone(&cluster.vfs);
-        let volumes = Arc::new(Self { disk, free: [LARGE; 3].map(AtomicU64::new) });
+        let volumes = Arc::new(Self {
+            disk,
+            free: [LARGE; 3].map(AtomicU64::new),
+            free_inodes: AtomicU64::new(LARGE),
+        });
         cluster.vfs = volumes.clone();
         volumes
     }
@@ -205,6 +215,22 @@ async fn put_until_behind(leader: &Node, follower: &Node) {
 async fn caught_up(leader: &Node, follower: &Node) {
     let last = leader.consensus.status().last_log;
     eventually("the follower", async || follower.consensus.status().applied >= last).await;
+}
+
+#[simulated]
+async fn store_keeps_a_reserve_of_inodes() {
+    let (nodes, volumes) = start_three(config()).await;
+    let leader = &nodes[0];
+    leader.put("old/key", "value").await.unwrap();
+
+    volumes.free_inodes.store(200, Ordering::Relaxed);
+    let refusal = eventually("a refusal", async || leader.put("key", "value").await.err()).await;
+    assert!(matches!(refusal, ConsensusError::Rejected(_)), "{refusal}");
+    assert_eq!(leader.get("old/key").await.as_deref(), Some("value"));
+    delete(leader, "old/").await;
+
+    volumes.free_inodes.store(1000, Ordering::Relaxed);
+    eventually("room for a value", async || leader.put("key", "value").await).await;
 }
 
 #[simulated]

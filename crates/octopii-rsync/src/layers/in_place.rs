@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -192,7 +193,7 @@ impl InPlaceLayer {
             }
             match self.write_piece(old, &wanted[..len], offset) {
                 // A write needs space in a hole, and on a file system that overwrites no block.
-                Err(e) if e.kind() == io::ErrorKind::StorageFull => {
+                Err(e) if matches!(e.kind(), StorageFull | QuotaExceeded) => {
                     new.punch_hole(0, offset + len as u64)?;
                     self.write_piece(old, &wanted[..len], offset)?;
                 }

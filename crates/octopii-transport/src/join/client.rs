@@ -1,7 +1,7 @@
 //! Client side of the join protocol.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -236,8 +236,14 @@ async fn request_from_host(
 ) -> Result<IssuedCertificate, JoinError> {
     let unreachable = || JoinError::Unreachable(address.to_owned());
     // Each attempt looks the name up again, because its address can change.
-    let mut found: Vec<SocketAddr> =
-        tokio::net::lookup_host(address).await.map_err(|_| unreachable())?.take(8).collect();
+    let mut found: Vec<SocketAddr> = match address.parse() {
+        Ok(addr) => vec![addr],
+        Err(_) => {
+            let name = address.to_owned();
+            let found = executor.blocking(move || name.to_socket_addrs()).await;
+            found.map_err(|_| unreachable())?.take(8).collect()
+        }
+    };
     // Each round tries one address: IPv4 first, and IPv6 in the second round.
     found.sort_by_key(|to| to.is_ipv6() != (round > 0));
     let to = *found.first().ok_or_else(unreachable)?;

@@ -1,6 +1,6 @@
 //! The file descriptors that accepted connections and background work can take.
 //!
-//! A store that cannot open a file stops its node. All listeners of a process therefore share one
+//! A store that cannot open a file stalls its node. All listeners of a process therefore share one
 //! budget, which leaves the rest of the limit of open files to the disk.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};

@@ -268,7 +268,7 @@ impl SharedLog {
         writer: &mut SegmentWriter,
         frame: FrameNeeds,
     ) -> Result<bool, CommitError> {
-        let begun = writer.prepare_space(frame, || self.checkpoint())?;
+        let begun = writer.prepare_space(frame, || self.checkpoint(), &self.closing)?;
         let Some((header, file)) = begun else { return Ok(false) };
         self.state().segments.insert(header.sequence, Segment { file, header, has_footer: false });
         self.write_footers()?;

@@ -6,7 +6,9 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
+use octopii_vfs::internal::lacks_descriptors;
 use octopii_vfs::{FileHandle, OpenMode, Vfs};
 
 use crate::error::{CommitError, is_full};
@@ -17,6 +19,8 @@ use crate::format::{PAGE, pages};
 use crate::recovery::{LogPosition, RecoveredSegment};
 use crate::state::Operation;
 use crate::state::spares::SpareFiles;
+use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::thread;
 
 /// Bounds of the step by which a segment grows. Each step doubles the prepared space within these
 /// bounds.
@@ -27,6 +31,8 @@ const GROWTH: std::ops::RangeInclusive<u64> = (256 << 10)..=(4 << 20);
 /// For such frames, syncing metadata costs less than writing the bytes twice. Copying them into new
 /// cache pages costs more than the disk write.
 const DIRECT_WRITE_SIZE: u64 = 256 << 10;
+/// Pause after a call that has found no free file descriptor.
+const DESCRIPTOR_PAUSE: Duration = Duration::from_millis(10);
 static ZEROES: [u8; 128 << 10] = [0; 128 << 10];
 
 /// The segment that receives new frames.
@@ -145,15 +151,17 @@ impl SegmentWriter {
     /// Ensures that a frame fits into the active segment, and starts a new segment if necessary.
     ///
     /// A new segment begins with the operations of `checkpoint`, which recreate all topics. Returns
-    /// the header and the file of a new segment.
+    /// the header and the file of a new segment. Waits for its file descriptor until `closing` is
+    /// set.
     pub(crate) fn prepare_space(
         &mut self,
         frame: FrameNeeds,
         checkpoint: impl Fn() -> Vec<Operation>,
+        closing: &AtomicBool,
     ) -> Result<Option<(SegmentHeader, FileHandle)>, CommitError> {
-        match self.try_prepare_space(frame, &checkpoint) {
+        match self.try_prepare_space(frame, &checkpoint, closing) {
             Err(CommitError::Full(_)) if self.spares.release(&*self.vfs) => {
-                self.try_prepare_space(frame, &checkpoint)
+                self.try_prepare_space(frame, &checkpoint, closing)
             }
             other => other,
         }
@@ -163,6 +171,7 @@ impl SegmentWriter {
         &mut self,
         frame: FrameNeeds,
         checkpoint: &impl Fn() -> Vec<Operation>,
+        closing: &AtomicBool,
     ) -> Result<Option<(SegmentHeader, FileHandle)>, CommitError> {
         let needed = pages(frame::HEADER_LEN as u64 + frame.body);
         let reserve = match frame.purpose {
@@ -182,7 +191,7 @@ impl SegmentWriter {
             // Checkpoints use at most half of the log. Otherwise, moving live entries would free no
             // space, and would never end.
             let limit = least.max((least + 2 * checkpoint_len).min(u64::from(u32::MAX)));
-            self.begin_segment(frame.version, self.segment_size.max(limit), &extent)?;
+            self.begin_segment(frame.version, self.segment_size.max(limit), &extent, closing)?;
             self.write_frame(FrameKind::Checkpoint, checkpoint.iter(), |_| {})?;
             begun = self.active.as_ref().map(|a| (a.header, Arc::clone(&a.file)));
         }
@@ -289,6 +298,7 @@ impl SegmentWriter {
         version: u32,
         limit: u64,
         first_extent: &FrameExtent,
+        closing: &AtomicBool,
     ) -> Result<(), CommitError> {
         if limit > u64::from(u32::MAX) {
             return Err(CommitError::Fatal(
@@ -309,7 +319,7 @@ impl SegmentWriter {
             reused: false,
         };
         let path = self.dir.join(file_name(sequence));
-        let active = match self.open_segment(&path, header, limit, first_extent) {
+        let active = match self.open_segment(&path, header, limit, first_extent, closing) {
             Ok(active) => active,
             Err(failure) => {
                 if matches!(failure, CommitError::Full(_)) {
@@ -341,12 +351,13 @@ impl SegmentWriter {
         mut header: SegmentHeader,
         limit: u64,
         first_extent: &FrameExtent,
+        closing: &AtomicBool,
     ) -> Result<ActiveSegment, CommitError> {
         let spare = self.spares.take(&*self.vfs, path)?;
         header.reused = spare.is_some();
         let (file, prepared) = match spare {
             Some(spare) => spare,
-            None => match self.vfs.open(path, OpenMode::CreateNew) {
+            None => match with_descriptor(closing, || self.vfs.open(path, OpenMode::CreateNew)) {
                 Ok(file) => (file, 0),
                 Err(e) if is_full(&e) => return Err(CommitError::Full(e)),
                 Err(e) => return Err(CommitError::Fatal("create a segment", e)),
@@ -359,7 +370,8 @@ impl SegmentWriter {
             .write_all_at(&header.encode(), 0)
             .map_err(|e| CommitError::Fatal("write", e))?;
         active.file.sync_data().map_err(|e| CommitError::Fatal("sync", e))?;
-        self.vfs.sync_dir(&self.dir).map_err(|e| CommitError::Fatal("sync the directory", e))?;
+        with_descriptor(closing, || self.vfs.sync_dir(&self.dir))
+            .map_err(|e| CommitError::Fatal("sync the directory", e))?;
         Ok(active)
     }
 
@@ -374,6 +386,20 @@ impl SegmentWriter {
             }
             // The salt is not a secret, and programs that use only the log need not build `rand`.
             None => std::hash::RandomState::new().build_hasher().finish(),
+        }
+    }
+}
+
+/// Repeats `call` while it lacks a file descriptor, unless the log is closing. A failed open has
+/// written nothing, so this repeats no write and no sync.
+#[expect(clippy::disallowed_methods, reason = "no event tells that a descriptor is free")]
+fn with_descriptor<T>(closing: &AtomicBool, call: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match call() {
+            Err(e) if lacks_descriptors(&e) && !closing.load(Ordering::Acquire) => {
+                thread::sleep(DESCRIPTOR_PAUSE);
+            }
+            result => return result,
         }
     }
 }

@@ -1,9 +1,29 @@
 //! Tests of full disks and of arguments that are too large.
 
-use octopii_vfs::sim::{Rng, SimDisk as Disk, Survivors};
+use octopii_vfs::sim::{Fault, Operation, Rng, SimDisk as Disk, Survivors};
 use octopii_wal::{Committer, Error, MAX_ENTRY, Options, Topic, WriteAheadLog};
+use rustix::io::Errno;
 
 use crate::crash::options;
+
+#[test]
+fn new_segment_waits_for_a_file_descriptor() {
+    let disk = Disk::with_dir("/wal");
+    let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
+    let topic = log.topic("t").unwrap();
+    topic.append(vec![0; 40_000]).unwrap().wait().unwrap();
+
+    for operation in [Operation::Create, Operation::SyncDir] {
+        disk.fail_nth_with(operation, 1, Fault::Errno(Errno::MFILE.raw_os_error()));
+        disk.fail_nth_with(operation, 2, Fault::Errno(Errno::NFILE.raw_os_error()));
+    }
+    topic.append(vec![1; 40_000]).unwrap().wait().unwrap();
+    assert_eq!(disk.failures(), 4);
+
+    let vfs = disk.after_crash(Survivors::Nothing).vfs();
+    let reopened = WriteAheadLog::open("/wal", Options { vfs, ..options(&disk) }).unwrap();
+    assert_eq!(reopened.topic("t").unwrap().read(1).unwrap().unwrap(), vec![1; 40_000]);
+}
 
 #[test]
 fn purging_frees_a_full_disk() {

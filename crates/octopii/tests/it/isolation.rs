@@ -133,7 +133,8 @@ fn threads_follow_the_runtime_options() {
         )
         .unwrap();
     assert!(name.starts_with("storage-"), "{name}");
-    eventually_blocking("the threads have started", || prepared.load(Ordering::SeqCst) == 3);
+    // The workers, and the thread that stays for blocking work.
+    eventually_blocking("the threads have started", || prepared.load(Ordering::SeqCst) == 4);
     let named = std::fs::read_dir("/proc/self/task")
         .unwrap()
         .filter(|task| {
@@ -141,5 +142,5 @@ fn threads_follow_the_runtime_options() {
             std::fs::read_to_string(comm).is_ok_and(|name| name.starts_with("storage-"))
         })
         .count();
-    assert_eq!((named, prepared.load(Ordering::SeqCst)), (3, 3));
+    assert_eq!((named, prepared.load(Ordering::SeqCst)), (4, 4));
 }

@@ -61,6 +61,7 @@ mod snapshot_copies;
 mod snippets;
 mod stale_reads;
 mod state_machines;
+mod system_limits;
 mod transfer;
 mod watch;
 

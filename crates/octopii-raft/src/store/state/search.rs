@@ -101,10 +101,15 @@ impl StateView {
         self.reports.observe(start, end, Box::new(once(first).chain(rest).flatten()))
     }
 
-    /// Returns a copy with the gaps that earlier readers have reported.
+    /// Returns a copy with the gaps that earlier readers have reported. Its reads do not wait for
+    /// file descriptors.
     pub(crate) fn for_reader(&mut self) -> Self {
         self.learn_gaps();
-        self.clone()
+        let mut reader = self.clone();
+        if let Some(stored) = self.stored.without_waiting() {
+            reader.stored = stored;
+        }
+        reader
     }
 
     /// Turns the reports into gaps. It must not run during a command, because its removals can

@@ -19,6 +19,7 @@ use rustix::io::{Errno, retry_on_intr};
 use super::{DirAccess, LookupScope, MountId, SystemCalls, device_of};
 use crate::real::inode::fchmod;
 use crate::real::inode::{acl, extended_attributes, owner_ids, status_of, timestamps};
+use crate::real::quota::BTRFS;
 use crate::real::space::free_bytes;
 use crate::real::syncfs;
 use crate::{ExtendedAttributes, Names, SpecialFile, Status, Timestamp, VfsInode};
@@ -151,7 +152,6 @@ impl SystemCalls for LinuxCalls {
     }
 
     fn is_reservation_costly(&self, file: &File, len: u64) -> bool {
-        const BTRFS: u32 = 0x9123_683e;
         const TMPFS: u32 = 0x0102_1994;
         rustix::fs::fstatfs(file).is_ok_and(|stat| match stat.f_type as u32 {
             // It frees an extent only as a whole, so a partial file could not release the rest.
