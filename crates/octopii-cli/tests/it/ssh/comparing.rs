@@ -67,7 +67,7 @@ fn the_error_names_the_hosts_that_differ_and_a_failure_has_its_own_code() {
     succeeded(&scene.line("send site web1:"));
     let output = scene.line("send -n --exit-code site web1: web2:");
     assert_eq!(output.status.code(), Some(7), "{output:?}");
-    assert!(stderr(&output).contains("source for web2:") && !stderr(&output).contains("web1"));
+    assert!(stderr(&output).contains("copy for web2:") && !stderr(&output).contains("web1"));
     assert!(!scene.path("hosts/web2/site").exists());
 
     assert_eq!(scene.line("send -n --exit-code site web2: unknown:").status.code(), Some(1));
