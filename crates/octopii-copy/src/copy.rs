@@ -1,5 +1,6 @@
 //! Copies all items with all peers. Each peer works through them at its own pace.
 
+mod held_entries;
 pub(crate) mod ledger;
 mod locks;
 mod outcome_queue;
@@ -22,6 +23,7 @@ use octopii_transfer::{TransferError, display_path};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use self::held_entries::HeldEntries;
 use self::ledger::OutcomeLedger;
 use self::locks::OwnLocks;
 use self::outcome_queue::{OutcomeQueue, OutputPosition};
@@ -80,6 +82,7 @@ pub(crate) struct Scheduler<'a> {
     /// Outcomes by peer and item. Each waits for those of the items before it.
     uncounted: RefCell<BTreeMap<(usize, usize), Outcome>>,
     unreported: RefCell<OutcomeQueue<Outcome>>,
+    held_entries: HeldEntries,
     recorded: Notify,
     is_stopping: Cell<bool>,
 }
@@ -129,6 +132,7 @@ impl<'a> Scheduler<'a> {
             groups: Cell::new(Some(groups)),
             uncounted: RefCell::default(),
             unreported: RefCell::new(OutcomeQueue::new()),
+            held_entries: HeldEntries::new(job.events),
             recorded: Notify::new(),
             is_stopping: Cell::new(false),
         }
@@ -346,13 +350,14 @@ impl<'a> Scheduler<'a> {
                 self.record(member.at, item, outcome);
             }
         };
-        self.transfer(source, &peers, TransferKind::Item, &record).await;
+        self.transfer(self.job, source, &peers, TransferKind::Item, &record).await;
     }
 
     /// Makes one transfer in the direction of the item. Passes each outcome on with the position of
     /// its peer.
     async fn transfer(
         &self,
+        job: CopyJob<'_>,
         item: &Item,
         peers: &[Reached],
         kind: TransferKind,
@@ -361,9 +366,9 @@ impl<'a> Scheduler<'a> {
         match item.landing {
             Some(_) => {
                 self.peers[0].restore().await;
-                on_outcome(0, pull::item(self.job, item, peers, kind).boxed_local().await);
+                on_outcome(0, pull::item(job, item, peers, kind).boxed_local().await);
             }
-            None => push::item(self.job, item, peers, kind, on_outcome).boxed_local().await,
+            None => push::item(job, item, peers, kind, on_outcome).boxed_local().await,
         }
     }
 
@@ -422,7 +427,9 @@ impl<'a> Scheduler<'a> {
         let peers = self.ledger.borrow().present();
         let items = self.job.plan.items.len();
         let due = self.unreported.borrow_mut().take(end);
-        for (OutputPosition { destination: position, .. }, outcome) in due {
+        for (place, outcome) in due {
+            self.held_entries.report(place);
+            let position = place.destination;
             self.job.emit(Event::Outcome { position, peers, items, outcome: Box::new(outcome) });
         }
         let quorums = self.ledger.borrow_mut().collect_results();

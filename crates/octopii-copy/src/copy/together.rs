@@ -19,8 +19,10 @@ use tokio::sync::OnceCell;
 use tokio::time::sleep_until;
 
 use super::Scheduler;
+use super::outcome_queue::OutputPosition;
 use super::window::{Admission, Window};
 use crate::event::TransferKind;
+use crate::job::CopyJob;
 use crate::outcome::{Cause, Outcome};
 use crate::plan::Item;
 use crate::report::Reached;
@@ -155,9 +157,7 @@ impl<'a, 'job> Lane<'a, 'job> {
         let plan = self.scheduler.job.plan;
         let has_order = plan.items.len() <= IN_ORDER && !item.is_match();
         let is_small = item.size.is_some_and(|size| size < WORTH_A_CHAIN);
-        // The line for an entry does not name its directory.
-        let is_listed = item.is_directory() && plan.reporting.entries;
-        is_small && !has_order && !is_listed && plan.options.quorum().is_none()
+        is_small && !has_order && plan.options.quorum().is_none()
     }
 
     fn replaces(&self, options: &TransferPlan) -> bool {
@@ -281,7 +281,9 @@ impl<'a, 'job> Lane<'a, 'job> {
         let ended = Cell::new(None);
         let mark = scheduler.locks.begin(at);
         let keep = |_, outcome: Outcome| ended.set(Some(outcome));
-        scheduler.transfer(item, std::slice::from_ref(peer), kind, &keep).await;
+        let position = OutputPosition { item: at, destination: self.at };
+        let job = CopyJob { events: &scheduler.held_entries.holding(position), ..scheduler.job };
+        scheduler.transfer(job, item, std::slice::from_ref(peer), kind, &keep).await;
 
         let outcome = ended.take().expect("a transfer has an outcome for its peer");
         let cause = outcome.cause;

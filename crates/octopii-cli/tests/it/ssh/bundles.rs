@@ -144,6 +144,29 @@ fn delete_acts_only_inside_each_of_many_directories() {
 }
 
 #[test]
+fn the_entries_of_many_directories_stand_above_their_own_result() {
+    for line in [
+        "get --json -n source:projects/* .",
+        "get --json -v source:projects/* .",
+        "send --json -n --from source projects/* web1:",
+        "send --json -v --from source projects/* web1:",
+    ] {
+        let scene = scene();
+        for n in 0..20 {
+            scene.put(format!("hosts/source/projects/{n:02}/in-{n:02}"), "content");
+        }
+        let printed = succeeded(&scene.line(line));
+        let objects = printed.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let label = |object: Value| match object["kind"].as_str() {
+            Some("directory") => object["name"].as_str().map(str::to_owned),
+            _ => object["path"].as_str().filter(|path| path.starts_with("in-")).map(str::to_owned),
+        };
+        let expected = (0..20).flat_map(|n| [format!("in-{n:02}"), format!("{n:02}")]);
+        assert_eq!(Vec::from_iter(objects.filter_map(label)), Vec::from_iter(expected), "{line}");
+    }
+}
+
+#[test]
 fn a_list_from_find_selects_the_same_files_on_each_route() {
     for (line, source, copy) in [
         ("send site web1:in/", "site", "hosts/web1/in"),
