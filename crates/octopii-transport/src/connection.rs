@@ -34,8 +34,8 @@ use crate::internal::RequestQueue;
 use crate::socket::canonical;
 use crate::work_class::{PerClass, WorkClass};
 use crate::{
-    CertificateHash, Identity, Limits, PeerIdentity, RecvStream, Rights, SendStream, StreamError,
-    StreamKind,
+    CertificateHash, Executor, Identity, Limits, PeerIdentity, RecvStream, Rights, SendStream,
+    StreamError, StreamKind,
 };
 
 /// A connection to a peer with a verified certificate. Clones are handles to the same connection.
@@ -137,6 +137,7 @@ impl Connection {
         limits: &Limits,
         own: Arc<Identity>,
         diverters: Arc<dyn BulkDiverterFactory>,
+        executor: Executor,
     ) -> Self {
         let now = Instant::now();
         let state = ConnectionState {
@@ -154,6 +155,7 @@ impl Connection {
             sampler: ConnectionSampler::new(now),
             credit: FlowCredit::new(
                 inner.clone(),
+                executor,
                 limits.send_window,
                 limits.streams_per_connection,
             ),

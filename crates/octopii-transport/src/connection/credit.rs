@@ -21,6 +21,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+use crate::Executor;
 use crate::congestion::link_shares::LinkShares;
 use crate::congestion::{self, StreamSignals};
 
@@ -45,6 +46,7 @@ const SHORT_PATH: Duration = Duration::from_millis(2);
 #[derive(Debug)]
 pub(crate) struct FlowCredit {
     quic: quinn::Connection,
+    executor: Executor,
     streams: Arc<StreamSignals>,
     /// Bytes of large requests and messages that this node has read.
     request_bytes: AtomicU64,
@@ -132,11 +134,17 @@ pub(crate) fn shared_send_window(send_window: u64) -> u64 {
 }
 
 impl FlowCredit {
-    pub(crate) fn new(quic: quinn::Connection, send_window: u64, streams: u32) -> Arc<Self> {
+    pub(crate) fn new(
+        quic: quinn::Connection,
+        executor: Executor,
+        send_window: u64,
+        streams: u32,
+    ) -> Arc<Self> {
         let signals = Arc::default();
         congestion::attach(&quic, &signals);
         Arc::new(Self {
             quic,
+            executor,
             streams: signals,
             request_bytes: AtomicU64::new(0),
             awaited_bytes: AtomicU64::new(0),
@@ -309,8 +317,12 @@ impl SendAccount {
         id.initiator() == self.credit.quic.side()
     }
 
-    pub(crate) async fn connection_closed(&self) {
-        self.credit.quic.closed().await;
+    /// Waits for `time`, on any runtime. Returns false earlier if the connection or its executor
+    /// ends.
+    pub(crate) async fn stays_open_for(&self, time: Duration) -> bool {
+        let FlowCredit { quic, executor, .. } = &*self.credit;
+        let end = executor.deadline(time);
+        executor.timeout(time, quic.closed()).await.is_none() && executor.now() >= end
     }
 
     /// Runs `write` with the part of the send window that every stream can use.

@@ -210,8 +210,15 @@ async fn accept_connection(
             }
         };
     let limits = &shared.options.limits;
-    let connection =
-        Connection::new(quic.clone(), certificate, false, limits, identity, shared.bulk.clone());
+    let connection = Connection::new(
+        quic.clone(),
+        certificate,
+        false,
+        limits,
+        identity,
+        shared.bulk.clone(),
+        shared.executor.clone(),
+    );
 
     let Ok(_held) = connections.of(connection.peer().role).try_acquire() else {
         shared.monitor.hit("connections");

@@ -261,6 +261,7 @@ impl EndpointShared {
                     &self.options.limits,
                     identity,
                     self.bulk.clone(),
+                    self.executor.clone(),
                 );
                 return Ok(DialledConnection {
                     addr,

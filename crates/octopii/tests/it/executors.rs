@@ -73,6 +73,35 @@ fn nodes_work_with_another_executor() {
     assert_eq!(taking.join().unwrap(), "from a plain thread");
 }
 
+#[test]
+fn a_write_can_wait_on_another_executor() {
+    use octopii::rpc::{Context, Requests, Router};
+
+    let home = tempdir().unwrap();
+    let runtime = OctopiiRuntime::new(1);
+    let mut router = Router::new();
+    router.register_client_stream(
+        "count",
+        |_: Context, mut requests: Requests<String>| async move {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            let mut count = 0;
+            while requests.next().await.transpose()?.is_some() {
+                count += 1;
+            }
+            Ok::<u32, _>(count)
+        },
+    );
+    let a = runtime.block_on(OctopiiNode::start(config(home.path(), "a"), &runtime)).unwrap();
+    let server = OctopiiNode::builder(config(home.path(), "b")).router(router);
+    let b = runtime.block_on(server.start(&runtime)).unwrap();
+
+    let opening = a.rpc().client_stream::<_, u32>(b.local_addr(), "count", Duration::from_secs(99));
+    let mut upload = pollster(opening).unwrap();
+    let request = "x".repeat(1 << 20);
+    (0..12).for_each(|_| pollster(upload.send(&request)).unwrap());
+    assert_eq!(pollster(upload.finish()).unwrap(), 12);
+}
+
 fn pollster<F: Future>(future: F) -> F::Output {
     struct ThreadWaker(std::thread::Thread);
     impl std::task::Wake for ThreadWaker {

@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
 
 use super::{ABANDONED, StreamError, code_of, lost, write_error};
 use crate::congestion::link_shares::{Grant, SMALL_WRITE, WriteSize, WriteTurn};
@@ -318,8 +317,9 @@ async fn until_useless(stream: &mut quinn::SendStream, account: &SendAccount) {
     if !account.is_own(stream.id()) {
         return drop(stream.stopped().await);
     }
-    while timeout(STOP_CHECK, account.connection_closed()).await.is_err() {
-        if let Some(Err(_)) = stream.write(&[]).now_or_never() {
+    while account.stays_open_for(STOP_CHECK).await {
+        // While the window is full, quinn does not look for a stop.
+        if let Some(Err(_)) = account.with_reserve(|| stream.write(&[]).now_or_never()) {
             return;
         }
     }
