@@ -544,7 +544,8 @@ impl Consensus {
         &self,
         revisions: Vec<u64>,
     ) -> Result<Vec<bool>, ConsensusError> {
-        match self.ask_leader(LeaderRequest::RestartTimers(revisions)).await? {
+        let deadline = self.inner.executor.deadline(self.inner.config.request_timeout);
+        match self.ask_leader(LeaderRequest::RestartTimers(revisions), deadline).await? {
             LeaderAnswer::Restarted(restarted) => Ok(restarted),
             other => {
                 Err(ConsensusError::Stopped(format!("unexpected answer to a renewal: {other:?}")))
@@ -555,16 +556,10 @@ impl Consensus {
     fn ask_leader(
         &self,
         request: LeaderRequest,
+        deadline: Instant,
     ) -> impl Future<Output = Result<LeaderAnswer, ConsensusError>> {
         let inner = Arc::clone(&self.inner);
-        let answer = self.run(async move {
-            let mut limit = inner.config.request_timeout;
-            // A change of voters first waits for a test entry, which takes seconds on slow disks.
-            if matches!(request, LeaderRequest::Change(..)) {
-                limit += limit / 2;
-            }
-            inner.leader.ask(&request, Instant::now() + limit).await
-        });
+        let answer = self.run(async move { inner.leader.ask(&request, deadline).await });
         async { answer.await.unwrap_or_else(|| Err(ConsensusError::stopped(SHUTTING_DOWN))) }
     }
 

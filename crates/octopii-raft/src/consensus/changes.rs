@@ -6,6 +6,7 @@ use octopii_macros::compile_once;
 use octopii_rpc::Status;
 use octopii_rpc::internal::Cause;
 use octopii_transport::{Address, NodeId};
+use tokio::time::Instant;
 
 use super::Consensus;
 use crate::consensus::request::leader_client::{LeaderAnswer, LeaderRequest};
@@ -86,7 +87,7 @@ impl Consensus {
         change: MembershipChange,
         loss: StateLoss,
     ) -> Result<(), Status> {
-        match self.request_change(change, loss).await? {
+        match self.request_change(change, loss, self.change_deadline()).await? {
             LeaderAnswer::Delayed(cause, reason) => {
                 Err(Status::from(ConsensusError::Refused(reason)).with_cause(cause))
             }
@@ -97,11 +98,12 @@ impl Consensus {
     /// Makes a change, and repeats it while its node can be starting.
     #[compile_once]
     async fn change(&self, change: MembershipChange) -> Result<(), ConsensusError> {
-        let executor = self.inner.leader.network.endpoint.executor();
+        let executor = &self.inner.executor;
         let end = executor.deadline(self.inner.config.request_timeout);
+        let deadline = self.change_deadline();
         loop {
             let begun = executor.now();
-            let answer = self.request_change(change.clone(), StateLoss::Refused).await?;
+            let answer = self.request_change(change.clone(), StateLoss::Refused, deadline).await?;
             let LeaderAnswer::Delayed(cause, reason) = answer else { return Ok(()) };
 
             let now = executor.now();
@@ -113,11 +115,18 @@ impl Consensus {
         }
     }
 
+    /// A change of voters first waits for a test entry, which takes seconds on slow disks.
+    fn change_deadline(&self) -> Instant {
+        let limit = self.inner.config.request_timeout;
+        self.inner.executor.deadline(limit.saturating_add(limit / 2))
+    }
+
     #[compile_once]
     async fn request_change(
         &self,
         change: MembershipChange,
         loss: StateLoss,
+        deadline: Instant,
     ) -> Result<LeaderAnswer, ConsensusError> {
         let node_id = self.inner.node_id;
         let removes_this_node = matches!(
@@ -125,7 +134,7 @@ impl Consensus {
             MembershipChange::Remove { id } | MembershipChange::Replace { old: id, .. }
                 if id == node_id
         );
-        match self.ask_leader(LeaderRequest::Change(change, loss)).await {
+        match self.ask_leader(LeaderRequest::Change(change, loss), deadline).await {
             Err(_) if removes_this_node && self.inner.removal.is_removed() => {
                 Ok(LeaderAnswer::Changed)
             }
