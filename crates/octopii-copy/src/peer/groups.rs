@@ -18,6 +18,9 @@ use tokio::time::{Instant, timeout_at};
 /// A group starts when no destination has joined it for this time.
 const LONGEST_GAP: Duration = Duration::from_millis(1500);
 
+/// The same if the group has its quorum. An IP address joins at once, and a name after its dial.
+const SHORTEST_GAP: Duration = Duration::from_millis(100);
+
 /// It also starts this long after its first member has joined. The logins to a large fleet take
 /// seconds, and each further group costs another upload.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
@@ -126,7 +129,9 @@ impl<M> GrouperState<M> {
         let has_quorum = self.quorum.is_some_and(|quorum| group.members.len() >= quorum);
         let gap_for = |other: &WaitingDestination| match other.item {
             // A healthy destination takes about as long to answer as the members have.
-            None if has_quorum => LONGEST_GAP.min(group.last_joined - self.created),
+            None if has_quorum => {
+                (group.last_joined - self.created).clamp(SHORTEST_GAP, LONGEST_GAP)
+            }
             _ => LONGEST_GAP,
         };
         let expected = self.destinations.values().filter(|other| is_expected(other));
@@ -197,7 +202,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn quorum_waits_for_a_slower_dial_but_not_for_a_dead_destination() {
         let started = groups_with(Some(2), &[&[10], &[20], &[35], &[5_000]]).await;
-        assert_eq!(started[0], (70, 0, vec![0, 1, 2]));
+        assert_eq!(started[0], (135, 0, vec![0, 1, 2]));
+        let started = groups_with(Some(2), &[&[0], &[0], &[60]]).await;
+        assert_eq!(started, [(60, 0, vec![0, 1, 2])]);
     }
 
     #[tokio::test(start_paused = true)]
