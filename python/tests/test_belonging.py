@@ -98,6 +98,27 @@ def test_silent_name_server_leaves_time_for_the_other_node(
         assert octopii.Client(urls, token="t", timeout=4, allow_clear_text=True).kv.get("a") is None
 
 
+def test_slow_name_server_serves_a_later_attempt(
+    port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolve, second_has_begun, end = socket.getaddrinfo, threading.Event(), threading.Event()
+
+    def slow(host: str, *args: Any, **options: Any) -> list[Any]:
+        if host == "a.test":
+            second_has_begun.wait(60)
+        elif host.endswith(".test"):
+            second_has_begun.set()
+            end.wait(60)
+        return resolve("127.0.0.2", *args, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", slow)
+    urls = [f"http://{name}.test:{port}" for name in "abc"]
+    with contextlib.ExitStack() as stack:
+        stack.callback(end.set)
+        stack.enter_context(node("127.0.0.2", port))
+        assert octopii.Client(urls, token="t", timeout=4, allow_clear_text=True).kv.get("a") is None
+
+
 def test_tls_is_for_the_name(names: Names, monkeypatch: pytest.MonkeyPatch) -> None:
     def send(_: httpx.Client, request: httpx.Request, **__: bool) -> httpx.Response:
         assert (request.url.host, request.extensions["sni_hostname"]) == ("::1", "kv.test")

@@ -206,7 +206,8 @@ class Nodes:
     def _look_up(self, node: Node, limit: float, check: Callable[[], None] | None) -> Node:
         """Resolves a name in a thread, because `getaddrinfo` has no timeout.
 
-        A lookup that is given up serves the next attempt, so each name has only one at a time.
+        A lookup that is given up serves the next attempt, so each name has only one at a time. As
+        soon as it has its answer, the wait for another name ends.
         """
         # A fork does not copy the thread.
         key = (os.getpid(), node)
@@ -221,7 +222,11 @@ class Nodes:
             self._connections.check_open()
             if check:
                 check()
-            if time.monotonic() >= end:
+            is_other_ready = any(
+                pid == key[0] and other is not lookup and other.done()
+                for (pid, _), other in self._lookups.copy().items()
+            )
+            if is_other_ready or time.monotonic() >= end:
                 raise httpx.ConnectTimeout("the name server did not answer in time")
         self._lookups.pop(key, None)
         return lookup.result()
