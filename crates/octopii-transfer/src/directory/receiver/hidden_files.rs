@@ -6,9 +6,11 @@
 pub(crate) mod history;
 pub(crate) mod kind;
 pub(crate) mod leftovers;
+pub(crate) mod locations;
 pub(crate) mod name_suffixes;
 pub(crate) mod owner;
 pub(crate) mod owner_store;
 mod partials;
 pub(crate) mod probe;
 pub(crate) mod staging;
+mod write_access;

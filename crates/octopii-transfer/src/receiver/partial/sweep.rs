@@ -45,6 +45,8 @@ pub(crate) struct PartialFileSweeper {
     is_deferring: AtomicBool,
     /// Searches for partial files that wait for the next sweep.
     deferred: Mutex<Vec<SweepSearch>>,
+    /// One further search for each device that has received a directory since the last sweep.
+    after_receipt: Mutex<BTreeMap<u64, SweepSearch>>,
     /// The partial files that transfers have asked for since sweeps were deferred, or since the
     /// last regular sweep.
     wanted: Mutex<BTreeSet<PartialName>>,
@@ -59,6 +61,7 @@ impl PartialFileSweeper {
             scheduled: Mutex::default(),
             is_deferring: AtomicBool::default(),
             deferred: Mutex::default(),
+            after_receipt: Mutex::default(),
             wanted: Mutex::default(),
         })
     }
@@ -118,7 +121,8 @@ impl PartialFileSweeper {
         spared.extend(self.wanted.lock().iter().cloned());
 
         let searches = std::mem::take(&mut *self.deferred.lock());
-        for search in searches {
+        let after_receipt = std::mem::take(&mut *self.after_receipt.lock());
+        for search in searches.into_iter().chain(after_receipt.into_values()) {
             search(self);
         }
 
@@ -126,6 +130,11 @@ impl PartialFileSweeper {
         for dir in &dirs {
             self.sweep_now(dir, &spared);
         }
+    }
+
+    /// Notes that `device` has received a directory. The next sweep runs `search`.
+    pub(crate) fn note_receipt(&self, device: u64, search: SweepSearch) {
+        self.after_receipt.lock().insert(device, search);
     }
 
     /// Runs a search now, or before the next sweep if sweeps are deferred.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
-use octopii_testkit::simulated;
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{Digest, Existing, TransferError, TransferOptions, TreeInbox, TreeReport};
 use octopii_vfs::{FileHandle, OpenMode, RealVfs, Vfs, VfsLayer};
 
@@ -65,8 +65,67 @@ async fn record_follows_a_moved_parent() {
     put(&a.tree(), "f", b"x");
     a.send_tree(&b).await.unwrap();
     fs::rename(b.inbox(), b.dir.path().join("moved")).unwrap();
+    // A new directory with the old path does not show that the tree was deleted.
+    fs::create_dir(b.inbox()).unwrap();
+    b.transfer.sweep().await;
     b.transfer.receive_trees("tree", TreeInbox::new(b.dir.path().join("moved")));
     assert_eq!(a.send_tree(&b).await.unwrap().name, Path::new("tree"));
+}
+
+/// Returns the number of owner records, comparisons and locations.
+fn count_records(state: &Path) -> [usize; 3] {
+    let count_below = |dir: &str| {
+        let dir = state.join(dir);
+        names(&dir).iter().map(|name| names(&dir.join(name)).len().max(1)).sum()
+    };
+    [count_below("directories"), names(&state.join("compared")).len(), count_below("locations")]
+}
+
+#[simulated]
+async fn records_of_deleted_directories_are_removed() {
+    let (a, state) = (Node::new(1), tempfile::tempdir().unwrap());
+    let b = with_state(2, RealVfs::shared(), state.path());
+    b.open_trees(|inbox| inbox);
+    put(&a.tree(), "f", b"x");
+    let send = async |name| {
+        a.transfer
+            .send_tree(
+                b.addr(),
+                &a.tree(),
+                tree_plan("tree").with(|it| it.set_name(Some(String::from(name)))),
+            )
+            .await
+            .unwrap()
+    };
+    for name in ["kept", "one", "two"] {
+        send(name).await;
+    }
+
+    fs::remove_dir_all(b.inbox().join("one")).unwrap();
+    b.transfer.sweep().await;
+    assert_eq!(count_records(state.path()), [2; 3]);
+
+    fs::remove_dir_all(b.inbox().join("two")).unwrap();
+    let restarted = with_state(3, RealVfs::shared(), state.path());
+    restarted.transfer.receive_trees("tree", TreeInbox::new(b.inbox()));
+    eventually("the sweep at the start", async || count_records(state.path()) == [1; 3]).await;
+    assert_eq!(send("kept").await.unchanged, 1);
+}
+
+#[simulated]
+async fn records_of_the_latest_missing_parents_stay() {
+    let (a, state) = (Node::new(1), tempfile::tempdir().unwrap());
+    let b = with_state(2, RealVfs::shared(), state.path());
+    b.transfer.defer_sweeps();
+    fs::create_dir_all(a.tree()).unwrap();
+    for job in 0..130 {
+        b.transfer.receive_trees("tree", TreeInbox::new(b.inbox().join(job.to_string())));
+        a.send_tree(&b).await.unwrap();
+    }
+
+    fs::remove_dir_all(b.inbox()).unwrap();
+    b.transfer.sweep().await;
+    assert_eq!(count_records(state.path()), [128; 3]);
 }
 
 /// The file system can give the new directory the inode of the removed one.

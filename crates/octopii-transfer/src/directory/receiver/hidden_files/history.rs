@@ -5,21 +5,20 @@
 //! it is not synced. All methods block.
 
 use std::cmp::Reverse;
-use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_vfs::internal::{read_file, write_file_durable};
-use octopii_vfs::{OpenMode, Timestamp, Vfs, VfsDir};
+use octopii_vfs::{Timestamp, Vfs, VfsDir};
 
-use super::owner_store::hashed;
+use super::owner_store::{hashed, overwrite};
 use crate::clock;
 use crate::directory::protocol::{OriginHash, SourceMessage, SourceStamp, directory_mark};
 use crate::protocol::framing::{Malformed, decode, put};
 
 /// Directory in the state directory, with a file for each received directory.
-const IN_STATE: &str = "compared";
+pub(super) const IN_STATE: &str = "compared";
 const VERSION: u8 = 1;
 
 /// Number of pauses that a record holds. The shortest ones are forgotten first.
@@ -204,23 +203,12 @@ impl CopyHistory {
         let stored = if is_durable {
             write_file_durable(&*self.vfs, file, &bytes)
         } else {
-            self.overwrite(file, &bytes)
+            overwrite(&*self.vfs, file, &bytes)
         };
         if let Err(e) = stored {
             // The record of the owner is in the same directory, and has warned of it.
             tracing::debug!(file = %file.display(), "cannot record a comparison: {e}");
         }
-    }
-
-    fn overwrite(&self, file: &Path, bytes: &[u8]) -> io::Result<()> {
-        let create = || self.vfs.open(file, OpenMode::CreateNew);
-        let opened = self.vfs.open(file, OpenMode::ReadWrite).or_else(|_| create()).or_else(|_| {
-            self.vfs.create_dir_all(&file.with_file_name(""))?;
-            create()
-        });
-        let file = opened?;
-        file.write_all_at(bytes, 0)?;
-        file.set_len(bytes.len() as u64)
     }
 }
 

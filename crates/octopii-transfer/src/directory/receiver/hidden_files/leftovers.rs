@@ -12,12 +12,13 @@ use std::path::{Path, PathBuf};
 use octopii_vfs::internal::{STAGING_PREFIX, staging_name};
 use octopii_vfs::{EntryKind, VfsDir};
 
+use super::locations;
+use super::write_access::with_write_access;
 use crate::directory::path::{MAX_DIRECTORY_PATH, MAX_NAME};
 use crate::protocol::name::is_own_name;
 use crate::receiver::partial::retention::if_present;
 use crate::receiver::partial::sweep::PartialFileSweeper;
 use crate::receiver::partial::unused_dir::is_locked;
-use crate::warnings::is_refusal;
 
 const LOG: &str = "octopii_transfer::directory::receiver::place::leftovers";
 
@@ -25,7 +26,8 @@ const LOG: &str = "octopii_transfer::directory::receiver::place::leftovers";
 pub(super) const TEMPORARY_SUFFIX: &str = ".new";
 
 impl PartialFileSweeper {
-    /// Cleans up the interrupted directories in `dir`. Keeps the partial files that can be resumed.
+    /// Cleans up the interrupted directories in `dir`, and the records of deleted ones. Keeps the
+    /// partial files that can be resumed.
     pub(crate) fn sweep_trees(&self, dir: &Path) {
         use io::ErrorKind::{NotFound, PermissionDenied, Unsupported};
         // Without directory handles, the file system cannot receive directories. There is nothing
@@ -37,6 +39,22 @@ impl PartialFileSweeper {
                 target: LOG, dir = %dir.display(),
                 "cannot clean up unfinished directories: {e}"
             );
+        }
+    }
+
+    /// Records the location of a received directory in `parent`, and lets the next sweep look for
+    /// deleted ones on its file system.
+    pub(crate) fn note_tree(&self, parent: &dyn VfsDir, real_path: &Path) -> io::Result<()> {
+        let (device, _) = parent.attributes(Path::new(""))?.id;
+        self.note_receipt(device, Box::new(move |sweeper| sweeper.prune_records(device)));
+
+        let Some(state_dir) = &self.service.options.state_dir else { return Ok(()) };
+        locations::note(&*self.service.vfs, state_dir, device, parent, real_path)
+    }
+
+    fn prune_records(&self, device: u64) {
+        if let Some(state_dir) = &self.service.options.state_dir {
+            report(state_dir, if_present(locations::prune(&*self.service.vfs, state_dir, device)));
         }
     }
 
@@ -53,6 +71,7 @@ impl PartialFileSweeper {
                 report(&dir.join(root), swept);
             }
         }
+        self.prune_records(base.attributes(Path::new(""))?.id.0);
         Ok(())
     }
 
@@ -139,40 +158,6 @@ pub(crate) fn search(
         }
     }
     Ok(())
-}
-
-/// Runs `change` while the owner can write to `dir`. Then restores its mode and time, and syncs it.
-pub(crate) fn with_write_access(
-    base: &dyn VfsDir,
-    dir: &Path,
-    change: impl FnOnce() -> io::Result<()>,
-) -> io::Result<()> {
-    let before = base.attributes(dir)?;
-    if before.mode & 0o700 != 0o700 {
-        unless_refused(base.set_attributes(dir, before.mode | 0o700, None))?;
-    }
-
-    // The directory gets its attributes back even if the change fails.
-    let changed = change();
-    let now = base.attributes(dir)?;
-    // Setting even the same mode clears the set-group-id bit, unless this user is in that group.
-    let restore_time = || base.open_inode(dir)?.set_modified(before.modified);
-    let is_restored =
-        now.mode == before.mode && (now.modified == before.modified || restore_time().is_ok());
-    if !is_restored {
-        unless_refused(base.set_attributes(dir, before.mode, Some(before.modified)))?;
-    }
-
-    changed?;
-    base.sync_dir(dir)
-}
-
-/// Ignores that the file system refuses attributes, because the transfer has reported that.
-fn unless_refused(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(e) if is_refusal(&e) => Ok(()),
-        other => other,
-    }
 }
 
 pub(crate) fn remove_files(base: &dyn VfsDir, files: &[PathBuf]) -> io::Result<()> {

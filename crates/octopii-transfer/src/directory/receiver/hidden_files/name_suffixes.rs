@@ -4,19 +4,18 @@
 //! The index is a file in the state directory, with the owner of number n in slot n. It only saves
 //! time, and is not synced: the receiver looks at every copy without a valid slot.
 
-use std::os::unix::ffi::OsStrExt;
+use std::iter;
 use std::path::{Path, PathBuf};
-use std::{io, iter};
 
-use octopii_vfs::{FileHandle, OpenMode, Vfs};
+use octopii_vfs::{OpenMode, Vfs};
 
 use super::owner::{OwnerRecord, WriteRequest};
-use crate::Digest;
+use super::owner_store::{hashed, open_or_create};
 use crate::digest::checksum;
 
 const LOG: &str = "octopii_transfer::directory::receiver::place::name_suffixes";
 
-const DIR: &str = "numbers";
+pub(super) const IN_STATE: &str = "numbers";
 
 /// Length of a slot in bytes: a checksum, the length of the owner's record, and that record.
 const SLOT: usize = 256;
@@ -36,8 +35,7 @@ pub(crate) struct NameSuffixIndex<'a> {
 impl<'a> NameSuffixIndex<'a> {
     /// Returns the index for the directory at `unnumbered`, a path without symbolic links.
     pub(crate) fn new(vfs: &'a dyn Vfs, state_dir: Option<&Path>, unnumbered: &Path) -> Self {
-        let name = Digest::of(unnumbered.as_os_str().as_bytes()).to_string();
-        Self { vfs, path: state_dir.map(|dir| dir.join(DIR).join(&name[..32])) }
+        Self { vfs, path: state_dir.map(|dir| dir.join(IN_STATE).join(hashed(unnumbered))) }
     }
 
     /// Returns all numbers from 0 on, except those of copies that the sender cannot update.
@@ -84,25 +82,14 @@ impl<'a> NameSuffixIndex<'a> {
         let mut slot = [&checksum(&[&record])[..], &[record.len() as u8], &record].concat();
         slot.resize(SLOT, 0);
 
-        let written =
-            self.open_or_create(path).and_then(|file| file.write_all_at(&slot, n * SLOT as u64));
+        let written = open_or_create(self.vfs, path)
+            .and_then(|file| file.write_all_at(&slot, n * SLOT as u64));
         if let Err(e) = written {
             tracing::debug!(
                 target: LOG, path = %path.display(),
                 "cannot add a numbered directory to its index: {e}"
             );
         }
-    }
-
-    fn open_or_create(&self, path: &Path) -> io::Result<FileHandle> {
-        match self.vfs.open(path, OpenMode::ReadWrite) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            other => return other,
-        }
-        if let Some(dir) = path.parent() {
-            self.vfs.create_dir_all(dir)?;
-        }
-        self.vfs.open(path, OpenMode::CreateNew)
     }
 }
 

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_vfs::internal::{create_dir_all_durable, read_file};
-use octopii_vfs::{DirHandle, OpenMode, Vfs};
+use octopii_vfs::{DirHandle, FileHandle, OpenMode, Vfs};
 
-use super::leftovers::with_write_access;
 use super::owner::OwnerRecord;
+use super::write_access::with_write_access;
 use crate::Digest;
 use crate::receiver::partial::partial_file::sync_dir_and_name;
 use crate::receiver::partial::retention::if_present;
@@ -26,7 +26,7 @@ const LOG: &str = "octopii_transfer::directory::receiver::place::owner_store";
 
 /// Directory in the state directory. It has a subdirectory for each name, and in it one for each
 /// parent.
-const IN_STATE: &str = "directories";
+pub(super) const IN_STATE: &str = "directories";
 /// Directory beside the received ones, with a subdirectory for each of their names.
 const BESIDE: &str = ".octopii-trees";
 const FILE: &str = "owner";
@@ -382,6 +382,22 @@ fn read(vfs: &dyn Vfs, dir: &Path) -> Option<OwnerRecord> {
 
 fn read_bytes(vfs: &dyn Vfs, dir: &Path) -> Option<Vec<u8>> {
     read_file(vfs, &dir.join(FILE), 1024).ok()
+}
+
+/// Opens a file in the state directory. Creates it, and its directory, if they are missing.
+pub(super) fn open_or_create(vfs: &dyn Vfs, path: &Path) -> io::Result<FileHandle> {
+    let create = || vfs.open(path, OpenMode::CreateNew);
+    vfs.open(path, OpenMode::ReadWrite).or_else(|_| create()).or_else(|_| {
+        vfs.create_dir_all(&path.with_file_name(""))?;
+        create()
+    })
+}
+
+/// Replaces the content of a file in the state directory, without a sync.
+pub(super) fn overwrite(vfs: &dyn Vfs, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let file = open_or_create(vfs, path)?;
+    file.write_all_at(bytes, 0)?;
+    file.set_len(bytes.len() as u64)
 }
 
 pub(super) fn hashed(path: &Path) -> String {

@@ -20,8 +20,9 @@ use octopii_vfs::{DirHandle, LockGuard};
 use parking_lot::Mutex;
 
 use super::kind::RootKind;
-use super::leftovers::{TEMPORARY_SUFFIX, with_write_access};
+use super::leftovers::TEMPORARY_SUFFIX;
 use super::partials::{StagingDir, StagingRetention, TreePartialFiles};
+use super::write_access::with_write_access;
 use crate::Digest;
 use crate::directory::path::MAX_DIRECTORY_PATH;
 use crate::directory::receiver::requested::RequestedFile;

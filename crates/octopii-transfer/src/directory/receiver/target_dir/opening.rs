@@ -267,6 +267,12 @@ impl TargetDirOpener<'_> {
             return Ok(());
         }
 
+        if self.is_recorded()
+            && let Err(e) = self.shared.sweeper.note_tree(&**base, &self.real_path.join(path))
+        {
+            // The record of the owner is in the same state directory, and warns of it.
+            tracing::debug!(dir = %self.to.dir.display(), "cannot record a location: {e}");
+        }
         root.write_first_owner().map_err(|e| self.failure("storing the owner of", path, e))?;
         root.remove_beside();
 

@@ -12,8 +12,9 @@ use octopii_vfs::internal::{STAGING_PREFIX, staging_name};
 
 use super::{LOG, StagingArea};
 use crate::directory::receiver::hidden_files::leftovers::{
-    remove_complete_files, remove_files, search, with_write_access,
+    remove_complete_files, remove_files, search,
 };
+use crate::directory::receiver::hidden_files::write_access::with_write_access;
 use crate::protocol::name::is_own_name;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::retention::if_present;
