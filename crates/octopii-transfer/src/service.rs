@@ -393,7 +393,7 @@ impl Transfer {
     #[doc(hidden)]
     pub async fn sweep(&self) {
         let sweeper = Arc::clone(&self.receiver().sweeper);
-        self.executor().blocking(move || sweeper.sweep_scheduled(&[])).await;
+        self.executor().blocking(move || sweeper.sweep_after_command()).await;
     }
 
     /// Accepts no more offers, and lets no incoming transfer remove, replace or publish a further

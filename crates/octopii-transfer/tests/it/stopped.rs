@@ -1,12 +1,14 @@
 //! A receiver that its command stops or restarts: what it no longer changes, and which partial
 //! files it keeps.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{ChunkSource, Existing, InboxPolicy, TransferOptions, TreeInbox};
-use octopii_vfs::{RealVfs, Vfs};
+use octopii_vfs::{Attributes, DirEntry, DirHandle, DirLayer, RealVfs, Vfs, VfsDir, VfsLayer};
 
 use crate::nodes::{BLOCK, Node, content, names, quick, read};
 use crate::recording::{Op, RecordingVfs};
@@ -59,6 +61,51 @@ async fn command_keeps_a_partial_file_of_any_size_and_sweeps_only_those_of_other
     assert_eq!(names(&scene.b.inbox()).len(), 3);
     next.transfer.sweep().await;
     assert_eq!(names(&scene.b.inbox()), ["other"]);
+}
+
+/// Counts how often an entry with the name `neighbour` is examined.
+#[derive(Debug, Default)]
+struct NeighbourCounter(Arc<AtomicUsize>);
+
+#[derive(Debug)]
+struct CountedDir(DirHandle, Arc<AtomicUsize>);
+
+impl VfsLayer for NeighbourCounter {
+    fn inner(&self) -> &dyn Vfs {
+        &RealVfs
+    }
+
+    fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
+        self.0.fetch_add(path.join("neighbour").exists().into(), Ordering::Relaxed);
+        RealVfs.read_dir(path)
+    }
+
+    fn open_dir(&self, path: &Path) -> io::Result<DirHandle> {
+        Ok(Arc::new(CountedDir(RealVfs.open_dir(path)?, Arc::clone(&self.0))))
+    }
+}
+
+impl DirLayer for CountedDir {
+    fn inner(&self) -> &dyn VfsDir {
+        &*self.0
+    }
+
+    fn attributes(&self, path: &Path) -> io::Result<Attributes> {
+        self.1.fetch_add(path.starts_with("neighbour").into(), Ordering::Relaxed);
+        self.0.attributes(path)
+    }
+}
+
+#[simulated]
+async fn command_that_receives_a_file_does_not_examine_its_neighbours() {
+    let scene = Scene::of(content(10));
+    put(&scene.b.inbox(), "neighbour", b"");
+    let examined = Arc::new(AtomicUsize::new(0));
+    let receiver = command(&scene, Arc::new(NeighbourCounter(Arc::clone(&examined))));
+    receiver.transfer.receive_trees("tree", TreeInbox::new(scene.b.inbox()));
+    send(&scene, &scene.path, &receiver).await;
+    receiver.transfer.sweep().await;
+    assert_eq!(examined.load(Ordering::Relaxed), 0);
 }
 
 #[simulated]

@@ -2,11 +2,12 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use octopii_vfs::{FileKind, OpenMode, Vfs};
+use octopii_vfs::{FileKind, Names, OpenMode, Vfs};
 
 use super::name::PartialName;
 use super::partial_file::release_reserved_space;
@@ -60,15 +61,33 @@ pub(crate) fn sweep(
     now: SystemTime,
     spared: &[PartialName],
 ) -> io::Result<SweepResult> {
-    let entries = if_present(vfs.read_dir(dir))?;
-    let files = entries.iter().filter(|entry| entry.metadata.kind == FileKind::File);
-    let names: BTreeSet<_> = files.filter_map(|entry| PartialName::parse(&entry.name)).collect();
+    let is_file = |name: &OsStr| {
+        vfs.metadata(&dir.join(name)).is_ok_and(|found| found.kind == FileKind::File)
+    };
+    let mut names = BTreeSet::new();
+    for name in if_present(list(vfs, dir))? {
+        if let Some(partial) = PartialName::parse(&name)
+            && is_file(&name)
+        {
+            names.insert(partial);
+        }
+    }
 
     let (wanted, others): (Vec<_>, _) = names.into_iter().partition(|name| spared.contains(name));
 
     let mut swept = prune(vfs, dir, &others, keeping, now)?;
     swept.left += wanted.len();
     Ok(swept)
+}
+
+/// Returns the names in `dir`. Examines no entry, if the file system has directory handles.
+fn list(vfs: &dyn Vfs, dir: &Path) -> io::Result<Names> {
+    match vfs.open_dir(dir) {
+        Err(e) if e.kind() == io::ErrorKind::Unsupported => {
+            Ok(vfs.read_dir(dir)?.into_iter().map(|entry| entry.name).collect())
+        }
+        opened => opened?.list(Path::new("")),
+    }
 }
 
 /// Removes those of the partial files `names` in `dir` that are abandoned.

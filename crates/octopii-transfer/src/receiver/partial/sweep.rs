@@ -132,6 +132,15 @@ impl PartialFileSweeper {
         }
     }
 
+    /// Sweeps after the work of a command. A search examines every entry of a destination, so a
+    /// command that has received only files makes none.
+    pub(crate) fn sweep_after_command(&self) {
+        if self.after_receipt.lock().is_empty() {
+            self.deferred.lock().clear();
+        }
+        self.sweep_scheduled(&[]);
+    }
+
     /// Notes that `device` has received a directory. The next sweep runs `search`.
     pub(crate) fn note_receipt(&self, device: u64, search: SweepSearch) {
         self.after_receipt.lock().insert(device, search);
