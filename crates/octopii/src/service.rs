@@ -7,15 +7,14 @@ pub(crate) mod health;
 pub(crate) mod renewals;
 pub(crate) mod streams;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
 pub(crate) use octopii_files::internal::STATUS;
+use octopii_raft::internal::StoreCaller;
 use octopii_raft::internal::watch::WatchPublisher;
-use octopii_raft::internal::{Formation, StoreCaller, Survey};
 use octopii_raft::internal::{MembershipChange as LeaderChange, StateLoss, no_quorum};
 use octopii_raft::{Consensus, ConsensusError, Role};
 use octopii_rpc::internal::dial_status;
@@ -298,13 +297,6 @@ fn register_membership(router: &mut BuiltinRouter, endpoint: &Endpoint, consensu
             consensus.change_for_client(change, StateLoss::Accepted).await.map_err(change_status)
         },
     );
-    router
-        .describe_response::<()>(MEMBER)
-        .describe_response::<()>(FORCE_REMOVAL)
-        .describe_response::<Formation>(FORMATION)
-        .describe_response::<Survey>(SURVEY)
-        .describe_response::<BTreeMap<NodeId, u64>>(INCARNATIONS)
-        .describe_response::<()>(CHECK_COMMIT);
 }
 
 /// Adds the calling node as a learner, with the IP address that it calls from, and the port that it

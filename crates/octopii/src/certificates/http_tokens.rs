@@ -119,10 +119,6 @@ pub(crate) fn register(router: &mut BuiltinRouter, consensus: Option<&Consensus>
         require_operator(&context)?;
         consensus.revoke_http_token(id).await.map_err(change_status)
     });
-    router
-        .describe_response::<()>(CREATE)
-        .describe_response::<Vec<HttpToken>>(LIST)
-        .describe_response::<bool>(REVOKE);
 }
 
 fn require_operator(context: &Context) -> Result<(), Status> {

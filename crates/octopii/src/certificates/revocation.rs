@@ -100,10 +100,6 @@ pub(crate) fn register(
     router.add_for_administrators(SIGNED, endpoint, |endpoint, (): ()| async move {
         Ok(ByteBuf::from(encode(&endpoint)))
     });
-    router
-        .describe_response::<()>(REVOKE)
-        .describe_response::<Vec<RevokedSummary>>(LIST_REVOKED)
-        .describe_response::<ByteBuf>(SIGNED);
 }
 
 /// Returns the revocations that are in force at `endpoint`, in one list.

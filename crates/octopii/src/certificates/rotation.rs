@@ -262,7 +262,6 @@ impl IdentityRotator {
                 Ok(rotation.rotate(issuer).await.map_err(status)?.to_string())
             },
         );
-        router.describe_response::<String>(ROTATE);
     }
 }
 

@@ -39,7 +39,8 @@ impl BuiltinRouter {
         self.router.require(method, right)
     }
 
-    /// Registers a handler that gets its own clone of `state` for each call.
+    /// Registers a handler that gets its own clone of `state` for each call, and describes its
+    /// response.
     pub(crate) fn add<S, Req, Resp, Fut>(
         &mut self,
         method: &str,
@@ -49,12 +50,13 @@ impl BuiltinRouter {
     ) where
         S: Clone + Send + Sync + 'static,
         Req: Serialize + DeserializeOwned + Send + 'static,
-        Resp: Serialize + Send + 'static,
+        Resp: Serialize + DeserializeOwned + Send + 'static,
         Fut: Future<Output = Result<Resp, Status>> + Send + 'static,
     {
         let state = state.clone();
         self.require(method, right)
-            .register(method, move |context, request| handler(state.clone(), context, request));
+            .register(method, move |context, request| handler(state.clone(), context, request))
+            .describe_response::<Resp>(method);
     }
 
     /// Like [`add`](Self::add), for a method that only operators and members can call.
@@ -66,7 +68,7 @@ impl BuiltinRouter {
     ) where
         S: Clone + Send + Sync + 'static,
         Req: Serialize + DeserializeOwned + Send + 'static,
-        Resp: Serialize + Send + 'static,
+        Resp: Serialize + DeserializeOwned + Send + 'static,
         Fut: Future<Output = Result<Resp, Status>> + Send + 'static,
     {
         let consensus = self.consensus.clone();
@@ -77,11 +79,6 @@ impl BuiltinRouter {
                 handler(state, request).await
             }
         });
-    }
-
-    pub(crate) fn describe_response<Resp: DeserializeOwned>(&mut self, method: &str) -> &mut Self {
-        self.router.describe_response::<Resp>(method);
-        self
     }
 
     pub(crate) fn finish(self) -> Router {

@@ -30,7 +30,6 @@ pub(super) fn register(router: &mut BuiltinRouter, consensus: &Consensus) {
     router.add(POSITION, Right::Connect, consensus, async |consensus, _, is_confirmed: bool| {
         consensus.position(is_confirmed).await.map_err(|e| explain(&consensus, query_status(e)))
     });
-    router.describe_response::<Option<u64>>(POSITION);
     for method in [PROPOSE_AFTER, PROPOSE_TYPED] {
         let consensus = consensus.clone();
         router.require(method, Right::Write).register_raw(

@@ -212,18 +212,15 @@ pub(crate) fn register(
                 .for_reader(context.peer.role == PeerRole::Operator))
         },
     );
-    router.describe_response::<Report>(HEALTH);
 
     let state = (endpoint.clone(), consensus.cloned());
     router.add(FAULTS, Right::Connect, &state, async |(endpoint, consensus), _, (): ()| {
         Ok(Faults::new(&endpoint, consensus.as_ref()))
     });
-    router.describe_response::<Faults>(FAULTS);
 
     router.add(MEMBER_FAULTS, Right::Connect, &consensus.cloned(), async |consensus, _, (): ()| {
         Ok(consensus.as_ref().map(Consensus::member_faults).unwrap_or_default())
     });
-    router.describe_response::<MemberFaults>(MEMBER_FAULTS);
 
     router.add(
         HISTORY_FAULTS,
@@ -233,5 +230,4 @@ pub(crate) fn register(
             Ok(consensus.as_ref().map(Consensus::history_faults).unwrap_or_default())
         },
     );
-    router.describe_response::<HistoryFaults>(HISTORY_FAULTS);
 }

@@ -1,6 +1,6 @@
 //! RPC methods of an issuing node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -13,7 +13,7 @@ use octopii_transport::{
 use serde::{Deserialize, Serialize};
 
 use super::record::IssuedBy;
-use super::tokens::{TokenStoreError, TokenSummary};
+use super::tokens::TokenStoreError;
 use super::{CertificateIssuer, RenewError};
 use crate::certificates::control_executor;
 use crate::service::builtins::BuiltinRouter;
@@ -171,15 +171,6 @@ pub(crate) fn register(
     router.add_for_administrators(ISSUED_RIGHTS, &state, |(issuer, endpoint), (): ()| async move {
         Ok(control_executor(&endpoint).blocking(move || issuer.issued_rights()).await)
     });
-    router
-        .describe_response::<String>(CREATE_TOKEN)
-        .describe_response::<String>(CREATE_LIMITED_TOKEN)
-        .describe_response::<BTreeMap<String, String>>(ISSUED_RIGHTS)
-        .describe_response::<BTreeMap<String, String>>(TOKEN_RIGHTS)
-        .describe_response::<IssuedList>(LIST_ISSUED)
-        .describe_response::<Vec<TokenSummary>>(LIST_TOKENS)
-        .describe_response::<()>(RETIRE)
-        .describe_response::<bool>(REVOKE_TOKEN);
 }
 
 fn revoked_subjects(endpoint: &Endpoint) -> BTreeSet<RevocationSubject> {
