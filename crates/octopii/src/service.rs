@@ -458,7 +458,12 @@ pub(crate) async fn ask_any_member<R: DeserializeOwned>(
     {
         status.message = naming_all(members, std::mem::take(&mut status.message));
     }
-    Bincode::decode(&result?).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+    decode_response(&result?)
+}
+
+/// Decodes the response of a built-in method.
+pub(crate) fn decode_response<R: DeserializeOwned>(body: &[u8]) -> Result<R, Status> {
+    Bincode::decode(body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
 }
 
 /// Adds the other `nodes` to the `error` of one, so that its reader does not examine only that one.

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 
 use super::Client;
 use super::failover::RetryRule;
-use crate::service::PROPOSE_NUMBERED;
 use crate::service::commands::{APPLIED, POSITION, PROPOSE_AFTER, REJECTED};
 use crate::service::commands::{NO_POSITION, PROPOSE_TYPED};
+use crate::service::{PROPOSE_NUMBERED, decode_response};
 
 /// Longest wait of a command for those that began before an abandoned one. Their callers may have
 /// stopped polling them.
@@ -151,6 +151,6 @@ impl Client {
     async fn ask_position(&self, end: Instant, is_confirmed: bool) -> Result<Option<u64>, Status> {
         let request = Bincode::encode(&is_confirmed)?.into();
         let answer = self.ask_until(end, POSITION, request, RetryRule::ReadOnly).await?;
-        Bincode::decode(&answer).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+        decode_response(&answer)
     }
 }

@@ -12,7 +12,9 @@ use tokio::time::Instant;
 
 use super::Client;
 use super::failover::RetryRule;
-use crate::service::{FORCE_REMOVAL, MEMBER, MembershipChange, NodeStatus, STATUS, SURVEY};
+use crate::service::{
+    FORCE_REMOVAL, MEMBER, MembershipChange, NodeStatus, STATUS, SURVEY, decode_response,
+};
 
 /// Longest search for a member with a quorum, before a request that goes to one node only.
 const QUORUM_SEARCH: Duration = Duration::from_secs(10);
@@ -34,13 +36,7 @@ enum IfUnconfirmed {
 impl Client {
     /// Returns the state of one member and its view of the cluster.
     pub async fn status_of(&self, node: impl Into<Address>) -> Result<NodeStatus, Status> {
-        self.ask_status(&node.into()).await
-    }
-
-    #[compile_once]
-    async fn ask_status(&self, node: &Address) -> Result<NodeStatus, Status> {
-        let body = self.ask_one(node, STATUS, Bincode::encode(&())?.into()).await?;
-        Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+        self.ask_for(&node.into(), STATUS).await
     }
 
     /// Changes the membership. Requires the role `operator` or `member`.
@@ -160,7 +156,7 @@ impl Client {
 
     async fn survey_until(&self, end: Instant) -> Result<Survey, Status> {
         let body = self.ask_until(end, SURVEY, Bytes::new(), RetryRule::ReadOnly).await?;
-        Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+        decode_response(&body)
     }
 
     async fn ask_for_change(&self, end: Instant, method: &str, body: Bytes) -> Result<(), Status> {
@@ -174,8 +170,7 @@ impl Client {
         {
             status.message = format!("{NO_QUORUM} ({})", status.message);
         }
-        let body = answer?;
-        Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+        decode_response(&answer?)
     }
 
     /// Looks for a member that reaches a quorum, also behind a balancer. The next request goes

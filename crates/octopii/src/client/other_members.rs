@@ -7,13 +7,13 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use octopii_macros::compile_once;
-use octopii_rpc::{Bincode, Code, Codec, Status};
+use octopii_rpc::{Code, Status};
 use octopii_transport::Connection;
 use tokio::time::Instant;
 
 use super::failover::RetryRule;
 use super::{Client, no_answer};
-use crate::service::{Member, NodeStatus, STATUS, expect_member};
+use crate::service::{Member, NodeStatus, STATUS, decode_response, expect_member};
 
 /// Longest wait for the other members. One that is down must not use up the time of the request.
 const SEARCH: Duration = Duration::from_secs(3);
@@ -78,8 +78,7 @@ impl Client {
 
     async fn members_until(&self, end: Instant) -> Result<Vec<Member>, Status> {
         let body = self.ask_until(end, STATUS, Bytes::new(), RetryRule::ReadOnly).await?;
-        let status = Bincode::decode::<NodeStatus>(&body);
-        Ok(status.map_err(|e| Status::new(Code::DataLoss, e.to_string()))?.members)
+        Ok(decode_response::<NodeStatus>(&body)?.members)
     }
 
     async fn connect_member(&self, member: &Member) -> Result<Connection, Status> {

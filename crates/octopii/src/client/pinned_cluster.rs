@@ -18,7 +18,9 @@ use tokio::time::Instant;
 
 use super::failover::RetryRule;
 use super::{Client, no_answer};
-use crate::service::{DialError, FORMATION, NodeStatus, QUORUM, STATUS, connect_to_member};
+use crate::service::{
+    DialError, FORMATION, NodeStatus, QUORUM, STATUS, connect_to_member, decode_response,
+};
 
 /// Time after which the client asks a node without an id again, because its cluster can adopt one.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
@@ -117,10 +119,7 @@ impl Client {
             let until = self.executor().deadline(left);
             let status =
                 match self.call(node, FORMATION, Bytes::new(), until, RetryRule::ReadOnly).await {
-                    Ok(body) => {
-                        return Bincode::decode(&body)
-                            .map_err(|e| Status::new(Code::DataLoss, e.to_string()));
-                    }
+                    Ok(body) => return decode_response(&body),
                     Err(status) => status,
                 };
             match status.code {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use octopii_files::internal::client_bind_address;
 use octopii_macros::compile_once;
 use octopii_raft::ConsensusError;
-use octopii_rpc::{Bincode, Code, Codec, Status};
+use octopii_rpc::{Code, Status};
 use octopii_transport::{Address, NodeId};
 
 use crate::service::{
@@ -226,7 +226,6 @@ impl Client {
         &self,
         node: impl Into<Address>,
     ) -> Result<BTreeMap<NodeId, u64>, Status> {
-        let body = self.ask_one(&node.into(), INCARNATIONS, Bytes::new()).await?;
-        Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+        self.ask_for(&node.into(), INCARNATIONS).await
     }
 }

@@ -11,13 +11,11 @@ mod rise;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join4;
 use octopii_macros::compile_once;
 use octopii_raft::internal::{BrokenLink, MAX_LAG, MemberHealth, STILL_WORKING, Survey};
-use octopii_rpc::{Bincode, Code, Codec, Status};
+use octopii_rpc::Status;
 use octopii_transport::{Address, NodeId};
-use serde::de::DeserializeOwned;
 
 use self::causes::OutageCauses;
 use self::consistency::Consistency;
@@ -406,15 +404,6 @@ impl Client {
     #[compile_once]
     pub async fn survey_at(&self, node: &Address) -> Result<Survey, Status> {
         self.ask_for(node, SURVEY).await
-    }
-
-    async fn ask_for<T: DeserializeOwned>(
-        &self,
-        node: &Address,
-        method: &str,
-    ) -> Result<T, Status> {
-        let body = self.ask_one(node, method, Bytes::new()).await?;
-        Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 }
 

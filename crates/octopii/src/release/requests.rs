@@ -23,7 +23,7 @@ use crate::client::member_connections::MemberConnections;
 use crate::release::protocol::{
     Demand, EXAMINE, FullView, ROOM, Read, Sending, Shortage, UPDATE, View, WORK, Work,
 };
-use crate::service::Member;
+use crate::service::{Member, decode_response};
 
 /// Longest wait of a member for a change.
 pub(crate) const READ_WAIT: Duration = Duration::from_secs(5);
@@ -103,7 +103,7 @@ impl Client {
     ) -> Result<Option<Shortage>, Status> {
         let own = Demand { is_for_voters: false, ..demand.clone() };
         let body = self.ask_one(member, ROOM, Bincode::encode(&own)?.into()).await?;
-        Ok(decode::<Vec<Shortage>>(&body)?.pop())
+        Ok(decode_response::<Vec<Shortage>>(&body)?.pop())
     }
 
     /// Sends a request that changes nothing, and for which a member can take the time `hold`.
@@ -116,7 +116,7 @@ impl Client {
         let end = self.executor().deadline(self.timeout.saturating_add(2 * hold));
         let mut patient = self.clone();
         patient.hold = hold;
-        decode(
+        decode_response(
             &patient
                 .ask_until(end, method, Bincode::encode(request)?.into(), RetryRule::ReadOnly)
                 .await?,
@@ -306,8 +306,4 @@ impl Client {
             nodes.iter().rev().filter_map(|node| members.iter().find(|member| member.id == *node));
         members.filter(|member| !self.nodes.contains(&member.addr)).cloned().collect()
     }
-}
-
-fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
-    Bincode::decode(body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
 }
