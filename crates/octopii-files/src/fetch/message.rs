@@ -62,7 +62,7 @@ pub(crate) struct FetchProgress {
     pub(crate) total: Option<u64>,
     pub(crate) bytes_per_second: f64,
     pub(crate) phase: FetchPhase,
-    pub(crate) files: Option<FileCounts>,
+    pub(crate) files: Option<TreeProgress>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,22 +74,8 @@ pub(crate) enum FetchPhase {
     Finishing,
 }
 
-/// Files of a directory, like [`TreeProgress`].
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct FileCounts {
-    found: u64,
-    found_bytes: u64,
-    settled: u64,
-    settled_bytes: u64,
-    complete: bool,
-}
-
 impl From<Progress> for FetchProgress {
     fn from(progress: Progress) -> Self {
-        let files = progress.tree.map(|tree| {
-            let TreeProgress { found, found_bytes, settled, settled_bytes, complete } = tree;
-            FileCounts { found, found_bytes, settled, settled_bytes, complete }
-        });
         Self {
             sent: progress.sent,
             verified: progress.verified,
@@ -101,7 +87,7 @@ impl From<Progress> for FetchProgress {
                 Phase::Finishing => FetchPhase::Finishing,
                 _ => FetchPhase::Preparing,
             },
-            files,
+            files: progress.tree,
         }
     }
 }
@@ -109,10 +95,6 @@ impl From<Progress> for FetchProgress {
 impl FetchProgress {
     /// Converts the message to the type that senders report too. `peer` is the sharing node.
     pub(crate) fn of_peer(self, peer: std::net::SocketAddr) -> Progress {
-        let tree = self.files.map(|files| {
-            let FileCounts { found, found_bytes, settled, settled_bytes, complete } = files;
-            TreeProgress { found, found_bytes, settled, settled_bytes, complete }
-        });
         Progress {
             peer,
             phase: match self.phase {
@@ -125,7 +107,7 @@ impl FetchProgress {
             resumed: self.resumed,
             total: self.total,
             bytes_per_second: self.bytes_per_second,
-            tree,
+            tree: self.files,
         }
     }
 }

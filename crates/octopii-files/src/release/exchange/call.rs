@@ -24,8 +24,8 @@ pub type OnProgress = Arc<dyn Fn(TreeProgress) + Send + Sync>;
 /// One response to such a call.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Step {
-    /// The fields of a [`TreeProgress`].
-    Working([u64; 4], bool),
+    /// The work continues.
+    Working(TreeProgress),
     /// The work has succeeded.
     Done,
 }
@@ -44,11 +44,7 @@ pub fn respond(
     work: BoxFuture<'static, Result<(), Status>>,
     progress: Arc<Mutex<TreeProgress>>,
 ) -> TransferCallResponses {
-    let working = move || {
-        let TreeProgress { found, found_bytes, settled, settled_bytes, complete } =
-            *progress.lock();
-        Ok(Step::Working([found, found_bytes, settled, settled_bytes], complete))
-    };
+    let working = move || Ok(Step::Working(*progress.lock()));
     let first = working();
     let work = work.map(|ended| ended.map(|()| Step::Done).map_err(Status::into_own));
     let rest = stream::unfold(Some((work, working)), async |state| {
@@ -80,12 +76,8 @@ impl TransferCall {
 
     /// Waits for the end of the work.
     pub async fn finish(mut self, on_progress: Option<&OnProgress>) -> Result<(), Status> {
-        while let Step::Working([found, found_bytes, settled, settled_bytes], complete) =
-            self.next().await?
-        {
-            on_progress.inspect(|report| {
-                report(TreeProgress { found, found_bytes, settled, settled_bytes, complete });
-            });
+        while let Step::Working(progress) = self.next().await? {
+            on_progress.inspect(|report| report(progress));
         }
         Ok(())
     }
