@@ -108,10 +108,10 @@ fn request(
     let fetch = match (&item.kind, place.map(|place| &place.destination)) {
         (ItemKind::Digest(digest), Some(to)) => job.node.fetch_digest(*digest, addresses, to),
         (ItemKind::Digest(digest), None) => {
-            job.node.fetch_digest_into(*digest, addresses, stdout())
+            job.node.fetch_digest(*digest, addresses, "").into_writer(stdout())
         }
         (_, Some(to)) => job.node.fetch(peers[0].1, path, to),
-        (_, None) => job.node.fetch_into(peers[0].1, path, stdout()),
+        (_, None) => job.node.fetch(peers[0].1, path, "").into_writer(stdout()),
     };
     fetch.plan(options)
 }

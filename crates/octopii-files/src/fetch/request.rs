@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use octopii_transfer::{Digest, Pipe, TransferPlan, TreeReport, decode_name};
 use octopii_transport::{Address, ConnectError};
+use tokio::io::AsyncWrite;
 
 use super::caller::FetchingNode;
 use super::destination::FetchDestination;
@@ -85,8 +86,10 @@ impl Fetch {
         self
     }
 
-    pub(crate) fn into_pipe(mut self, pipe: Pipe) -> Self {
-        self.to.pipe = Some(pipe);
+    /// Replaces the destination with a writer.
+    #[doc(hidden)]
+    pub fn into_writer(mut self, writer: impl AsyncWrite + Send + 'static) -> Self {
+        self.to.pipe = Some(Pipe::new(writer));
         self
     }
 }

@@ -3,10 +3,9 @@
 
 use std::path::PathBuf;
 
-use octopii_transfer::{Digest, Pipe};
+use octopii_transfer::Digest;
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, ConnectError};
-use tokio::io::AsyncWrite;
 
 use super::options::{All, One, Transfer};
 use super::source::Source;
@@ -65,29 +64,6 @@ impl FileNode {
     {
         let peers = peers.into_iter().map(|peer| peer.try_into().map_err(Into::into)).collect();
         Fetch::new(self.caller(), peers, Requested::Digest(digest.0), destination.into())
-    }
-
-    /// Fetches a shared file into a writer.
-    pub fn fetch_into(
-        &self,
-        peer: impl TryInto<Address, Error: Into<ConnectError>>,
-        path: impl Into<String>,
-        writer: impl AsyncWrite + Send + 'static,
-    ) -> Fetch {
-        self.fetch(peer, path, "").into_pipe(Pipe::new(writer))
-    }
-
-    /// Fetches the file with this SHA-256 into a writer.
-    pub fn fetch_digest_into<P>(
-        &self,
-        digest: Digest,
-        peers: impl IntoIterator<Item = P>,
-        writer: impl AsyncWrite + Send + 'static,
-    ) -> Fetch
-    where
-        P: TryInto<Address, Error: Into<ConnectError>>,
-    {
-        self.fetch_digest(digest, peers, "").into_pipe(Pipe::new(writer))
     }
 
     /// Lists a directory that a peer shares, or its shares for an empty path. Cancel-safe.

@@ -149,7 +149,7 @@ impl OctopiiNode {
         path: impl Into<String>,
         writer: impl AsyncWrite + Send + 'static,
     ) -> Fetch {
-        self.files().fetch_into(peer, path, writer)
+        self.fetch(peer, path, "").into_writer(writer)
     }
 
     /// Fetches the file with this SHA-256 into a writer, like [`fetch_digest`](Self::fetch_digest)
@@ -166,7 +166,7 @@ impl OctopiiNode {
     where
         P: TryInto<Address, Error: Into<ConnectError>>,
     {
-        self.files().fetch_digest_into(digest, peers, writer)
+        self.fetch_digest(digest, peers, "").into_writer(writer)
     }
 
     /// Lists a directory that a peer shares. For an empty path, lists the shared directories
