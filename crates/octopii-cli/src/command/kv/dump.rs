@@ -33,39 +33,26 @@ const CONSUL_API: [&str; 7] =
 const CONSUL_SCOPE: [&str; 2] = ["namespace", "partition"];
 
 /// Why the input is no complete export.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum DumpError {
+    #[error(transparent)]
     Read(io::Error),
+    #[error("the input is empty, which means that the export failed: export the keys again")]
     Empty,
-    CutOff {
-        line: usize,
-    },
+    #[error("line {line} is cut off: export the keys again")]
+    CutOff { line: usize },
+    #[error(
+        "{0}: the input must be the output of `octopii kv export`, `consul kv export` or `etcdctl \
+         get -w json`"
+    )]
     Syntax(serde_json::Error),
     /// The parser has stopped at an unacceptable object, or at text that it cannot read.
+    #[error(transparent)]
     Content(serde_json::Error),
+    #[error(
+        "no key has a value: run etcdctl without --keys-only, or add \"value\":\"\" to one key"
+    )]
     NoValues,
-}
-
-impl fmt::Display for DumpError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Read(error) => error.fmt(f),
-            Self::Empty => f.write_str(
-                "the input is empty, which means that the export failed: export the keys again",
-            ),
-            Self::CutOff { line } => write!(f, "line {line} is cut off: export the keys again"),
-            Self::Syntax(error) => write!(
-                f,
-                "{error}: the input must be the output of `octopii kv export`, `consul kv export` \
-                 or `etcdctl get -w json`"
-            ),
-            Self::Content(error) => error.fmt(f),
-            Self::NoValues => f.write_str(
-                "no key has a value: run etcdctl without --keys-only, or add \"value\":\"\" to one \
-                 key",
-            ),
-        }
-    }
 }
 
 /// Receives a key and its value. Its error is text, to which the JSON parser adds the position.
