@@ -1,5 +1,7 @@
 //! Methods of a node that shares directories.
 
+mod list;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,28 +9,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, ready};
-use futures_util::stream::{iter, unfold};
-use futures_util::{Stream, StreamExt};
+use futures_util::stream::{BoxStream, iter, unfold};
+use futures_util::{FutureExt, StreamExt};
 use octopii_rpc::{Code, Context, Router, Status};
-use octopii_transfer::internal::{CopyLinks, MissingDisks, SharedDir};
-use octopii_transfer::{Digest, Source, Transfer, TransferError, TransferPlan, encode_name};
+use octopii_transfer::internal::{CopyLinks, MissingDisks};
+use octopii_transfer::{Digest, ProgressFn, Source, Transfer, TransferError, TransferPlan};
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{Endpoint, Executor, PeerIdentity, Right};
 use octopii_vfs::internal::MountHistory;
-use octopii_vfs::{Attributes, EntryKind, OpenMode, Timestamp, Vfs};
+use octopii_vfs::{EntryKind, OpenMode, Vfs};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::changes;
 use super::digests::{FoundFile, SearchEffort, ShareDigestCache};
 use super::download::Download;
-use super::shares::{
-    MAX_LEVEL, OpenedShare, Share, Shares, io_status, nothing_shared, source_status,
-};
+use super::shares::{MAX_LEVEL, OpenedShare, Shares, io_status, nothing_shared, source_status};
 use crate::fetch::bundle::PULL_BUNDLE;
-use crate::fetch::message::{
-    FetchProgress, LIST, PURPOSE, Requested, SharedFile, SharedKind, refusal_status,
-};
+use crate::fetch::message::{FetchProgress, LIST, PURPOSE, Requested, SharedFile, refusal_status};
 use crate::fetch::pull::{
     Changes, PULL, PULL_CHANGING, PullEvent, PullRequest, WATCH, WatchRequest,
 };
@@ -47,9 +45,6 @@ const RETRIES: u32 = 3;
 
 /// Name in the offer of a whole share.
 const NAME: &str = "shared";
-
-/// Maximum number of entries in one page of a list.
-const PAGE: usize = 256;
 
 /// Serves the shared directories of a node.
 pub struct ShareServer {
@@ -93,7 +88,6 @@ pub(crate) fn register(
         lists: RequestSlots::new(endpoint.monitor()),
         watches: RequestSlots::new(endpoint.monitor()),
     });
-    let [watching, listing] = [(); 2].map(|()| Arc::clone(&server));
     for (method, purpose) in [
         (PULL, "Sends shared content, with options."),
         (PULL_CHANGING, "Sends shared content, even files that are changing."),
@@ -102,7 +96,10 @@ pub(crate) fn register(
         router
             .require(method, Right::FetchFiles)
             .register_server_stream(method, move |context: Context, request: PullRequest| {
-                ready(Ok(Arc::clone(&pulling).pull(method, context, request)))
+                let server = Arc::clone(&pulling);
+                ready(Ok(reports_until(|progress| {
+                    server.send(method, context, request, progress).boxed()
+                })))
             })
             .describe(method, "(PullRequest) -> stream PullEvent", purpose, false)
             .describe_response::<PullEvent>(method)
@@ -112,9 +109,10 @@ pub(crate) fn register(
     router
         .require(PULL_BUNDLE, Right::FetchFiles)
         .register_server_stream(PULL_BUNDLE, move |context: Context, (pull, paths)| {
-            let (progress, reports) = watch::channel(FetchProgress::default());
-            let sending = Arc::clone(&bundling).send_bundle(context, pull, paths, progress);
-            ready(Ok(reports_until(Box::pin(sending), reports)))
+            let server = Arc::clone(&bundling);
+            ready(Ok(reports_until(|progress| {
+                server.send_bundle(context, pull, paths, progress).boxed()
+            })))
         })
         .describe(
             PULL_BUNDLE,
@@ -124,6 +122,7 @@ pub(crate) fn register(
         )
         .describe_response::<PullEvent>(PULL_BUNDLE)
         .allow_any_deadline(PULL_BUNDLE);
+    let watching = Arc::clone(&server);
     router.require(WATCH, Right::FetchFiles).register_server_stream(
         WATCH,
         move |context: Context, request: WatchRequest| {
@@ -138,6 +137,7 @@ pub(crate) fn register(
             }
         },
     );
+    let listing = Arc::clone(&server);
     router
         .require(LIST, Right::FetchFiles)
         .register_server_stream(LIST, move |context: Context, path: String| {
@@ -161,12 +161,13 @@ pub(crate) fn register(
     server
 }
 
-/// Returns the latest report in regular intervals, until `sending` ends. Dropping the stream
-/// cancels it.
+/// Returns the latest report in regular intervals, until the transfer of `send` ends. Dropping
+/// the stream cancels it.
 fn reports_until(
-    sending: BoxFuture<'static, Result<PullEvent, Status>>,
-    reports: watch::Receiver<FetchProgress>,
-) -> impl Stream<Item = Result<PullEvent, Status>> + Send + 'static {
+    send: impl FnOnce(ProgressFn) -> BoxFuture<'static, Result<PullEvent, Status>>,
+) -> BoxStream<'static, Result<PullEvent, Status>> {
+    let (progress, reports) = watch::channel(FetchProgress::default());
+    let sending = send(Arc::new(move |now| progress.send_modify(|latest| *latest = now.into())));
     unfold(Some((sending, reports)), |state| async move {
         let (mut sending, reports) = state?;
         let ended = tokio::select! {
@@ -182,6 +183,7 @@ fn reports_until(
         })
     })
     .flat_map(iter)
+    .boxed()
 }
 
 impl ShareServer {
@@ -190,23 +192,13 @@ impl ShareServer {
         self.transfer.executor().for_class(WorkClass::Serving).holding(slot)
     }
 
-    fn pull(
-        self: Arc<Self>,
-        method: &'static str,
-        context: Context,
-        request: PullRequest,
-    ) -> impl Stream<Item = Result<PullEvent, Status>> + Send + 'static {
-        let (progress, reports) = watch::channel(FetchProgress::default());
-        reports_until(Box::pin(self.send(method, context, request, progress)), reports)
-    }
-
     /// Sends the requested content to the caller, over the connection that the caller has opened.
     async fn send(
         self: Arc<Self>,
         method: &'static str,
         context: Context,
         pull: PullRequest,
-        progress: watch::Sender<FetchProgress>,
+        progress: ProgressFn,
     ) -> Result<PullEvent, Status> {
         let request = pull.fetch.clone();
         let options = &pull.options;
@@ -269,10 +261,7 @@ impl ShareServer {
             listed.check_selected(&plan, &requested).map(|()| plan)
         });
         let mut plan = checking.await?;
-        plan.set_node_id(Some(context.peer.node_id))
-            .set_retries(RETRIES)
-            .set_allow_changing(method == PULL_CHANGING)
-            .set_all_sources(all_sources);
+        plan.set_allow_changing(method == PULL_CHANGING).set_all_sources(all_sources);
         let is_for_watch = plan.changed().is_some();
         if is_for_watch {
             plan.set_missing_disks(MissingDisks::Seen(Arc::clone(&self.mounts)));
@@ -281,13 +270,12 @@ impl ShareServer {
         // The caller chooses the name. This one also stands for `/`, and hides the target of a
         // link.
         plan.set_name(is_whole_share.then(|| NAME.to_owned()));
-        plan.on_progress(Arc::new(move |now| progress.send_modify(|latest| *latest = now.into())));
-        let caller = context.remote_addr;
+        plan.on_progress(progress);
         let sent = match by_digest {
             Some((digest, path)) => {
-                self.execute_by_digest(opened, caller, plan, digest, path).await
+                self.execute_by_digest(opened, &context, plan, digest, path).await
             }
-            None => self.execute(opened.into(), caller, plan).await,
+            None => self.execute(opened.into(), &context, plan).await,
         };
         sent.map(PullEvent::Sent).map_err(|error| transfer_status(error, &request.content))
     }
@@ -298,7 +286,7 @@ impl ShareServer {
         context: Context,
         pull: PullRequest,
         paths: Vec<String>,
-        progress: watch::Sender<FetchProgress>,
+        progress: ProgressFn,
     ) -> Result<PullEvent, Status> {
         let slot = self.fetches.acquire(context.peer.node_id).await?;
         let server = Arc::clone(&self);
@@ -314,11 +302,10 @@ impl ShareServer {
             Ok::<_, Status>((bundle, plan))
         };
         let (bundle, mut plan) = self.executor_for(&slot).blocking(opening).await?;
-        plan.set_node_id(Some(peer.node_id)).set_retries(RETRIES);
-        plan.on_progress(Arc::new(move |now| progress.send_modify(|latest| *latest = now.into())));
+        plan.on_progress(progress);
 
         let source = Source::view(bundle.view(), PathBuf::new());
-        let sent = self.execute(source, context.remote_addr, plan).await;
+        let sent = self.execute(source, &context, plan).await;
         sent.map(PullEvent::Sent)
             .map_err(|error| transfer_status(error, &Requested::Path(NAME.into())))
     }
@@ -327,7 +314,7 @@ impl ShareServer {
     async fn execute_by_digest(
         self: &Arc<Self>,
         opened: OpenedShare,
-        caller: SocketAddr,
+        context: &Context,
         mut plan: TransferPlan,
         digest: Digest,
         full_path: PathBuf,
@@ -345,7 +332,7 @@ impl ShareServer {
             }
         }));
 
-        let sent = self.execute(opened.into(), caller, plan).await;
+        let sent = self.execute(opened.into(), context, plan).await;
         if matches!(sent, Err(TransferError::Source(_))) {
             self.digests.doubt(&full_path);
         }
@@ -355,10 +342,12 @@ impl ShareServer {
     async fn execute(
         &self,
         source: Source,
-        caller: SocketAddr,
+        context: &Context,
         mut plan: TransferPlan,
     ) -> Result<Summary, TransferError> {
+        let caller = context.remote_addr;
         self.await_connection(caller).await;
+        plan.set_node_id(Some(context.peer.node_id)).set_retries(RETRIES);
         let is_mixed = Arc::new(AtomicBool::new(false));
         let noted = Arc::clone(&is_mixed);
         plan.on_mixed(Arc::new(move || noted.store(true, Ordering::Relaxed)));
@@ -449,117 +438,6 @@ impl ShareServer {
         });
         opening.await
     }
-
-    /// Returns the entry for a share itself. Blocks.
-    fn describe(&self, share: &Share) -> Result<SharedFile, Status> {
-        let name = share.name.clone();
-        let described = match share
-            .open(&self.vfs, PathBuf::new())
-            .map_err(|e| source_status(&e, &name))?
-        {
-            OpenedShare::Directory(dir, below) => {
-                dir.attributes(&below).map(|found| shared_file(name, &found))
-            }
-            OpenedShare::File(path) => {
-                self.vfs.open(&path, OpenMode::Read).and_then(|file| file.version()).map(|found| {
-                    let modified = Timestamp::from_nanos(found.modified_ns).seconds;
-                    SharedFile { name, kind: SharedKind::File, size: found.len, modified }
-                })
-            }
-        };
-        described.map_err(|e| io_status(&e, &share.name))
-    }
-
-    /// Lists a shared directory, or all of them for the empty path. A file is listed alone.
-    pub async fn list(
-        self: Arc<Self>,
-        peer: PeerIdentity,
-        path: String,
-    ) -> Result<impl Stream<Item = Result<Vec<SharedFile>, Status>> + Send + 'static, Status> {
-        let slot = self.lists.acquire(peer.node_id).await?;
-        let server = Arc::clone(&self);
-        let listing = move || {
-            if path.trim_matches('/').is_empty() && !server.shares.is_login() {
-                let shares = server.shares.permitted(&peer);
-                if shares.is_empty() {
-                    return Err(nothing_shared(&peer));
-                }
-                let shares = shares.iter().filter_map(|share| server.describe(share).ok());
-                return Ok(ShareListing::Complete(shares.collect()));
-            }
-            let (share, below) = server.shares.find(&peer, &path)?;
-            let (dir, below) =
-                match share.open(&server.vfs, below).map_err(|e| source_status(&e, &path))? {
-                    OpenedShare::Directory(dir, below) => (dir, below),
-                    OpenedShare::File(_) => {
-                        return Ok(ShareListing::Complete(vec![server.describe(&share)?]));
-                    }
-                };
-            let unreadable = |e: std::io::Error| io_status(&e, &path);
-            let found = dir.attributes(&below).map_err(unreadable)?;
-            if found.kind != EntryKind::Directory {
-                let name = below.file_name().map(encode_name);
-                return Ok(ShareListing::Complete(vec![shared_file(
-                    name.unwrap_or_default(),
-                    &found,
-                )]));
-            }
-            let names = dir.names(&below).map_err(unreadable)?.into_iter();
-            Ok(ShareListing::Directory { dir, below, names, path })
-        };
-        let executor = self.executor_for(&slot);
-        let listing = executor.blocking(listing).await?;
-        Ok(unfold((listing, slot), move |(mut listing, slot)| {
-            let executor = executor.clone();
-            async move {
-                let (page, rest) = executor
-                    .blocking(move || {
-                        let page = listing.next_page();
-                        (page, listing)
-                    })
-                    .await;
-                (!page.as_ref().is_ok_and(Vec::is_empty)).then_some((page, (rest, slot)))
-            }
-        }))
-    }
-}
-
-/// Rest of a list.
-enum ShareListing {
-    Complete(Vec<SharedFile>),
-    Directory {
-        dir: SharedDir,
-        below: PathBuf,
-        names: std::vec::IntoIter<std::ffi::OsString>,
-        path: String,
-    },
-}
-
-impl ShareListing {
-    /// Returns the next entries, or none at the end. Omits those that have vanished. Blocks.
-    fn next_page(&mut self) -> Result<Vec<SharedFile>, Status> {
-        match self {
-            Self::Complete(files) => Ok(std::mem::take(files)),
-            Self::Directory { dir, below, names, path } => {
-                let read = |name: std::ffi::OsString| match dir.attributes(&below.join(&name)) {
-                    Ok(found) => Some(Ok(shared_file(encode_name(name), &found))),
-                    Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
-                    Err(e) => Some(Err(io_status(&e, path))),
-                };
-                names.filter_map(read).take(PAGE).collect()
-            }
-        }
-    }
-}
-
-fn shared_file(name: String, found: &Attributes) -> SharedFile {
-    let kind = match found.kind {
-        EntryKind::File => SharedKind::File,
-        EntryKind::Directory => SharedKind::Directory,
-        EntryKind::Link => SharedKind::Link,
-        EntryKind::Special => SharedKind::Special,
-    };
-    SharedFile { name, kind, size: found.len, modified: found.modified.seconds }
 }
 
 /// Converts the error of a transfer for the caller that has `requested` it.
@@ -581,30 +459,5 @@ fn transfer_status(error: TransferError, requested: &Requested) -> Status {
         }
         (TransferError::StorageFull(refusal), _) => refusal_status(&refusal),
         (error, _) => Status::new(Code::Aborted, error.to_string()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn listing_omits_only_entries_that_have_vanished() {
-        let home = tempfile::tempdir().unwrap();
-        octopii_vfs::internal::write_file_durable(
-            &octopii_vfs::RealVfs,
-            &home.path().join("file"),
-            b"",
-        )
-        .unwrap();
-        let page = |below: &str| {
-            let dir = SharedDir::open(&octopii_vfs::RealVfs::shared(), home.path()).unwrap();
-            let names = vec!["missing".into()].into_iter();
-            ShareListing::Directory { dir, below: below.into(), names, path: "logs".into() }
-                .next_page()
-        };
-        assert!(page("").unwrap().is_empty());
-        // Root can search every directory, but no file.
-        assert!(page("file").is_err());
     }
 }
