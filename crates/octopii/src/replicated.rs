@@ -218,13 +218,13 @@ impl NodeBuilder {
     ///
     /// Initial members with incompatible types form no cluster, and [`OctopiiNode::joined`] names
     /// the difference. Fix the program with the wrong types, and start all members again.
-    #[must_use]
     pub fn replicate<T: Replicated>(self, initial: T) -> ReplicaBuilder<T> {
         ReplicaBuilder { builder: self, initial, previous: None, rejects_undecodable: false }
     }
 }
 
 /// Builder for a node that replicates a `T`, returned by [`NodeBuilder::replicate`].
+#[must_use]
 pub struct ReplicaBuilder<T> {
     builder: NodeBuilder,
     initial: T,
@@ -235,7 +235,6 @@ pub struct ReplicaBuilder<T> {
 impl<T: Replicated> ReplicaBuilder<T> {
     /// Lets this node run in a cluster that still has the previous version of the type. A later
     /// program can drop the migration, once [`OctopiiNode::upgrade`] has succeeded on every member.
-    #[must_use]
     pub fn migration<Old: Replicated>(mut self, migration: Migration<Old, T>) -> Self {
         self.previous = Some(Box::new(StateOfVersion::previous_version(migration)));
         self
@@ -246,7 +245,6 @@ impl<T: Replicated> ReplicaBuilder<T> {
     ///
     /// Use this only if the types are unchanged and a client has proposed invalid bytes. After a
     /// change of the types, it would drop acknowledged commands.
-    #[must_use]
     pub fn reject_undecodable_commands(mut self) -> Self {
         self.rejects_undecodable = true;
         self

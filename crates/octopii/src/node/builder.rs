@@ -14,6 +14,7 @@ use crate::Config;
 
 /// Builds a node with options beyond its [`Config`]: RPC handlers, a state machine,
 /// receive policies and replaced system interfaces.
+#[must_use]
 pub struct NodeBuilder {
     pub(super) config: Config,
     pub(super) router: Router,
@@ -65,7 +66,6 @@ impl NodeBuilder {
     /// Declares that the data directory is temporary and will not outlive the node. Transfers then
     /// keep no state in it; see
     /// [`TransferOptions::state_dir`](crate::transfer::TransferOptions::state_dir).
-    #[must_use]
     pub fn temporary_data_dir(mut self) -> Self {
         self.is_temporary = true;
         self
@@ -74,7 +74,6 @@ impl NodeBuilder {
     /// Lets the node form a new, empty cluster, although its identity has been a member before.
     /// Without this, the start or [`OctopiiNode::joined`](crate::OctopiiNode::joined) fails with
     /// [`FormedBefore`](crate::raft::BootstrapError::FormedBefore).
-    #[must_use]
     pub fn form_again(mut self) -> Self {
         self.forms_again = true;
         self
@@ -84,7 +83,6 @@ impl NodeBuilder {
     /// ones. Without a store, the node learns them from its peers at each start, and does not
     /// report them as news.
     #[doc(hidden)]
-    #[must_use]
     pub fn revocations(mut self, stored: Vec<u8>, store: Option<Arc<dyn RevocationStore>>) -> Self {
         self.network.revocations = Some(Revocations { stored, store });
         self
@@ -93,7 +91,6 @@ impl NodeBuilder {
     /// Sets whether `octopii send` can transfer several files to this node at the same time.
     /// Default: no, because a policy can depend on their order or number.
     #[doc(hidden)]
-    #[must_use]
     pub fn any_order(mut self, is_allowed: bool) -> Self {
         self.takes_any_order = is_allowed;
         self
@@ -102,7 +99,6 @@ impl NodeBuilder {
     /// Keeps all partial files until the command asks for a sweep, for a node that ends with its
     /// command.
     #[doc(hidden)]
-    #[must_use]
     pub fn defer_sweeps(mut self) -> Self {
         self.policies.insert(0, Box::new(Transfer::defer_sweeps));
         self
@@ -112,7 +108,6 @@ impl NodeBuilder {
     ///
     /// A built-in method replaces your handler of the same name, and the node warns about it at its
     /// start.
-    #[must_use]
     pub fn router(mut self, router: Router) -> Self {
         self.router = router;
         self
@@ -130,7 +125,6 @@ impl NodeBuilder {
     ///
     /// For any other change between machines that understand the same data, such as a wrapper
     /// around [`KvStore`], stop all members and remove the file `state/machine` on each.
-    #[must_use]
     pub fn state_machine(mut self, machine: impl StateMachine) -> Self {
         self.state_machine = AnyStateMachine::in_memory(machine);
         self
@@ -138,7 +132,6 @@ impl NodeBuilder {
 
     /// Sets a replicated state machine that keeps its state on disk. Use the same type on every
     /// member.
-    #[must_use]
     pub fn disk_state_machine(mut self, machine: impl DiskStateMachine) -> Self {
         self.state_machine = AnyStateMachine::on_disk(machine);
         self
@@ -150,7 +143,6 @@ impl NodeBuilder {
     /// [`Peer::send_chunk_verified`](crate::Peer::send_chunk_verified) and
     /// [`OctopiiNode::transfer_chunk_to_peers`](crate::OctopiiNode::transfer_chunk_to_peers) use
     /// this purpose.
-    #[must_use]
     pub fn receive(mut self, purpose: impl Into<String>, policy: impl ReceivePolicy) -> Self {
         let purpose = purpose.into();
         self.policies.push(Box::new(move |transfer| transfer.receive(&purpose, policy)));
@@ -163,7 +155,6 @@ impl NodeBuilder {
     /// The handler runs on the runtime of the node.
     /// [`Transfer::receive_with`](octopii_transfer::Transfer::receive_with) describes its errors
     /// and limits, and the example `blob_store` uses it.
-    #[must_use]
     pub fn receive_with<F>(
         mut self,
         purpose: impl Into<String>,
@@ -185,7 +176,6 @@ impl NodeBuilder {
     /// [`OctopiiNode::transfer`](crate::OctopiiNode::transfer) uses this purpose. An existing
     /// directory is updated only if it came from the same source. Otherwise the received directory
     /// gets another name.
-    #[must_use]
     pub fn receive_trees(mut self, purpose: impl Into<String>, policy: impl TreePolicy) -> Self {
         let purpose = purpose.into();
         self.policies.push(Box::new(move |transfer| transfer.receive_trees(&purpose, policy)));
@@ -200,14 +190,12 @@ impl NodeBuilder {
     ///
     /// Peers see the directory under the last component of `path`. Peers cannot reach anything
     /// outside it: symbolic links in it are never followed.
-    #[must_use]
     pub fn share(self, path: impl Into<PathBuf>) -> Self {
         self.share_with(path, |_| true)
     }
 
     /// Shares a directory like [`share`](Self::share), but only with the peers for which `permits`
     /// returns true.
-    #[must_use]
     pub fn share_with(
         self,
         path: impl Into<PathBuf>,
@@ -218,14 +206,12 @@ impl NodeBuilder {
 
     /// Shares a file or directory like [`share`](Self::share), with the options of a
     /// [`SharedPath`].
-    #[must_use]
     pub fn share_path(mut self, shared: SharedPath) -> Self {
         self.shared.push(shared);
         self
     }
 
     /// Replaces the file system, for example by a simulated one.
-    #[must_use]
     pub fn vfs(mut self, vfs: Arc<dyn Vfs>) -> Self {
         self.vfs = vfs;
         self
@@ -233,7 +219,6 @@ impl NodeBuilder {
 
     /// Replaces the UDP socket, for example by a simulated one. `rng_seed` is the seed for the
     /// randomness of the QUIC protocol.
-    #[must_use]
     pub fn socket(mut self, socket: Arc<dyn DatagramSocket>, rng_seed: [u8; 32]) -> Self {
         self.network.socket = Some(socket);
         self.network.rng_seed = Some(rng_seed);
@@ -241,7 +226,6 @@ impl NodeBuilder {
     }
 
     /// Replaces the system's resolver for host names.
-    #[must_use]
     pub fn resolver(mut self, resolver: Arc<dyn Resolve>) -> Self {
         self.network.resolver = Some(resolver);
         self

@@ -226,6 +226,7 @@ type OnReceived = Box<dyn Fn(ReceivedTree) + Send + Sync>;
 /// Receives directories into one parent directory, under the names that the senders propose.
 ///
 /// By default, it updates an existing directory only for the same source; see [`Existing`].
+#[must_use]
 pub struct TreeInbox {
     destination: TreeDestination,
     is_fresh: bool,
@@ -245,28 +246,24 @@ impl TreeInbox {
     }
 
     /// Sets the treatment of existing files and directories.
-    #[must_use]
     pub fn existing(mut self, existing: Existing) -> Self {
         self.destination.existing = existing;
         self
     }
 
     /// Sets whether every transfer gets a new directory; see [`TreePolicy::is_fresh`].
-    #[must_use]
     pub fn fresh(mut self, fresh: bool) -> Self {
         self.is_fresh = fresh;
         self
     }
 
     /// Sets the limits for each received directory.
-    #[must_use]
     pub fn limits(mut self, limits: TreeLimits) -> Self {
         self.destination.limits = limits;
         self
     }
 
     /// Sets the permission bits that files and directories can have.
-    #[must_use]
     pub fn mode_mask(mut self, mask: u32) -> Self {
         self.destination.mode_mask = mask;
         self
@@ -274,7 +271,6 @@ impl TreeInbox {
 
     /// Sets whether to create symbolic links, if they cannot point outside the directory. Default:
     /// yes.
-    #[must_use]
     pub fn links(mut self, links: bool) -> Self {
         self.destination.links = links;
         self
@@ -282,7 +278,6 @@ impl TreeInbox {
 
     /// Sets whether senders can choose owners, set-id bits and all extended attributes, and can
     /// create devices and any symbolic link; see [`TreePolicy::is_privileged`].
-    #[must_use]
     pub fn privileged(mut self, privileged: bool) -> Self {
         self.is_privileged = privileged;
         self
@@ -290,7 +285,6 @@ impl TreeInbox {
 
     /// Sets whether senders can have files removed that their source does not have; see
     /// [`TreeDestination::delete`].
-    #[must_use]
     pub fn delete(mut self, delete: bool) -> Self {
         self.destination.delete = delete;
         self
@@ -298,7 +292,6 @@ impl TreeInbox {
 
     /// Sets a callback for received directories. It runs on a blocking thread, before the sender
     /// gets its acknowledgement.
-    #[must_use]
     pub fn on_received(mut self, f: impl Fn(ReceivedTree) + Send + Sync + 'static) -> Self {
         self.on_received = Some(Box::new(f));
         self

@@ -11,6 +11,7 @@ use crate::{
 ///
 /// Names must pass [`check_file_name`](crate::check_file_name). A chunk without a name is called
 /// `chunk-` and its transfer id.
+#[must_use]
 pub struct InboxPolicy {
     dir: PathBuf,
     existing: Existing,
@@ -37,14 +38,12 @@ impl InboxPolicy {
     }
 
     /// Sets the treatment of existing files. Default: [`Existing::KeepBoth`].
-    #[must_use]
     pub fn existing(mut self, existing: Existing) -> Self {
         self.existing = existing;
         self
     }
 
     /// Refuses chunks of more than `bytes`, and chunks of unknown size.
-    #[must_use]
     pub fn max_size(mut self, bytes: u64) -> Self {
         self.max_size = bytes;
         self
@@ -52,7 +51,6 @@ impl InboxPolicy {
 
     /// Sets the minimum acknowledgement level, for senders that request less (see
     /// [`ReceivePolicy::least_ack`]).
-    #[must_use]
     pub fn least_ack(mut self, level: AckLevel) -> Self {
         self.least_ack = level;
         self
@@ -60,7 +58,6 @@ impl InboxPolicy {
 
     /// Sets whether senders can choose owners, set-id bits and all extended attributes (see
     /// [`ReceivePolicy::is_privileged`]).
-    #[must_use]
     pub fn privileged(mut self, privileged: bool) -> Self {
         self.is_privileged = privileged;
         self
@@ -70,7 +67,6 @@ impl InboxPolicy {
     ///
     /// The sender gets its acknowledgement after `f` has returned, except at the level
     /// [`AckLevel::Received`].
-    #[must_use]
     pub fn on_received(mut self, f: impl Fn(ReceivedChunk) + Send + Sync + 'static) -> Self {
         self.on_received = Some(Box::new(f));
         self
