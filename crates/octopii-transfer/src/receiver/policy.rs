@@ -124,9 +124,7 @@ pub trait ReceivePolicy: Send + Sync + 'static {
     ///
     /// Unlike the other methods, it runs on a thread of the network and must return quickly. The
     /// last call can follow `received` or `failed`.
-    fn progress(&self, offer: &Offer, verified: u64) {
-        let _ = (offer, verified);
-    }
+    fn progress(&self, _offer: &Offer, _verified: u64) {}
 
     /// Called when a chunk is stored, at [`ReceivedChunk::level`].
     ///
@@ -140,9 +138,7 @@ pub trait ReceivePolicy: Send + Sync + 'static {
 
     /// Called when an accepted transfer has failed. At most a partial file is left, from which the
     /// sender can resume, or the file that a handler has refused.
-    fn failed(&self, offer: &Offer, error: &TransferError) {
-        let _ = (offer, error);
-    }
+    fn failed(&self, _offer: &Offer, _error: &TransferError) {}
 
     /// Called when the receiver has refused an offer, or has skipped it. It runs on a thread of
     /// the network.
@@ -151,8 +147,7 @@ pub trait ReceivePolicy: Send + Sync + 'static {
 
     /// Returns the SHA-256 that the content must have. The receiver discards other content. `None`,
     /// the default, accepts any content.
-    fn required_digest(&self, offer: &Offer) -> Option<Digest> {
-        let _ = offer;
+    fn required_digest(&self, _offer: &Offer) -> Option<Digest> {
         None
     }
 
@@ -168,8 +163,7 @@ pub trait ReceivePolicy: Send + Sync + 'static {
     /// file with [`Existing::Replace`] is then only as durable as its sender requests. Default: no.
     ///
     /// Like `progress`, it runs on a thread of the network and must return quickly.
-    fn syncs_later(&self, offer: &Offer) -> bool {
-        let _ = offer;
+    fn syncs_later(&self, _offer: &Offer) -> bool {
         false
     }
 
@@ -178,16 +172,14 @@ pub trait ReceivePolicy: Send + Sync + 'static {
     ///
     /// The sender can request hashes of any parts of this file, and learn its content from them.
     /// Default: none, except for the file that a destination with [`Existing::Replace`] replaces.
-    fn older_version(&self, offer: &Offer) -> Option<FileHandle> {
-        let _ = offer;
+    fn older_version(&self, _offer: &Offer) -> Option<FileHandle> {
         None
     }
 
     /// Returns whether the sender of an accepted file can choose its owner, set-id bits and all
     /// extended attributes. If this process runs as root, such a sender can gain root privileges.
     /// Default: no.
-    fn is_privileged(&self, offer: &Offer) -> bool {
-        let _ = offer;
+    fn is_privileged(&self, _offer: &Offer) -> bool {
         false
     }
 
@@ -202,8 +194,7 @@ pub trait ReceivePolicy: Send + Sync + 'static {
     /// passes through it, and [`ReceivedChunk::location`] has no bytes. Default: none.
     ///
     /// Like `progress`, it runs on a thread of the network and must return quickly.
-    fn pipe(&self, offer: &Offer) -> Option<Pipe> {
-        let _ = offer;
+    fn pipe(&self, _offer: &Offer) -> Option<Pipe> {
         None
     }
 

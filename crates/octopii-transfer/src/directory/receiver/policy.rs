@@ -153,8 +153,7 @@ pub trait TreePolicy: Send + Sync + 'static {
     }
 
     /// Returns the rules for an accepted offer. The receiver asks again before it removes files.
-    fn terms(&self, offer: &TreeOffer) -> TreeTerms {
-        let _ = offer;
+    fn terms(&self, _offer: &TreeOffer) -> TreeTerms {
         TreeTerms::default()
     }
 
@@ -162,15 +161,11 @@ pub trait TreePolicy: Send + Sync + 'static {
     ///
     /// Stored files are durable at this point. Removals are durable when
     /// [`received`](Self::received) is called.
-    fn entry(&self, offer: &TreeOffer, path: &Path, outcome: &EntryOutcome) {
-        let _ = (offer, path, outcome);
-    }
+    fn entry(&self, _offer: &TreeOffer, _path: &Path, _outcome: &EntryOutcome) {}
 
     /// Called before the outcome of an entry of which only the metadata changes. See
     /// [`TransferPlan::on_corrected`](crate::TransferPlan::on_corrected).
-    fn corrected(&self, offer: &TreeOffer, path: &Path) {
-        let _ = (offer, path);
-    }
+    fn corrected(&self, _offer: &TreeOffer, _path: &Path) {}
 
     /// Called while a large file arrives, with its verified bytes. Must return quickly.
     #[doc(hidden)]
@@ -189,9 +184,7 @@ pub trait TreePolicy: Send + Sync + 'static {
 
     /// Called when an accepted transfer has failed. Completed files remain, and a repeated transfer
     /// does not send them again.
-    fn failed(&self, offer: &TreeOffer, error: &TransferError) {
-        let _ = (offer, error);
-    }
+    fn failed(&self, _offer: &TreeOffer, _error: &TransferError) {}
 
     /// Called when the receiver has refused an offer, or has skipped it.
     #[doc(hidden)]
@@ -215,8 +208,7 @@ pub trait TreePolicy: Send + Sync + 'static {
     ///
     /// If this process runs as root, such a sender can gain root privileges. The receiver still
     /// never follows a symlink.
-    fn is_privileged(&self, offer: &TreeOffer) -> bool {
-        let _ = offer;
+    fn is_privileged(&self, _offer: &TreeOffer) -> bool {
         false
     }
 }
