@@ -12,6 +12,7 @@ use rustix::io::Errno;
 
 use crate::TreeReport;
 use crate::cause::Cause;
+use crate::codes::codes;
 
 /// Error of [`Transfer::start`](crate::Transfer::start).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -334,116 +335,49 @@ pub(crate) fn lack_of_space(needed: u64, available: u64, min_free: u64) -> Strin
     )
 }
 
-/// Reason of a refused or failed transfer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum FailureCode {
-    /// The receiver has no policy for this purpose.
-    UnknownPurpose,
-    /// The policy of the receiver refused the chunk.
-    Rejected,
-    /// The offered name is not a plain file name.
-    BadName,
-    /// The chunk exceeds a limit of the receiver.
-    TooLarge,
-    /// The receiver has too little free disk space.
-    StorageFull,
-    /// The receiver is at its limit of transfers or memory, or an earlier transfer of the content
-    /// has not finished.
-    Busy,
-    /// A message violated the protocol.
-    Protocol,
-    /// The receiver has a transfer with this id, in progress or finished.
-    DuplicateId,
-    /// The receiver does not support this version of the protocol.
-    UnsupportedVersion,
-    /// The received content differs from the content that the sender hashed.
-    DigestMismatch,
-    /// The number of received bytes differs from the announced size.
-    SizeMismatch,
-    /// The node could not read or write a file.
-    Io,
-    /// There was no activity for the idle timeout.
-    Stalled,
-    /// The sender cancelled the transfer.
-    Cancelled,
-    /// The node is shutting down.
-    ShuttingDown,
-    /// The destination does not support the requested acknowledgement level.
-    AckLevel,
-    /// The name exists at the receiver, and its policy is
-    /// [`Existing::Refuse`](crate::Existing::Refuse).
-    Exists,
-    /// The name exists at the receiver and stays as it is, because the policy is
-    /// [`Existing::Skip`](crate::Existing::Skip).
-    Skipped,
-    /// A code that this version does not know.
-    Other(u16),
-}
-
-impl FailureCode {
-    /// The codes with their numbers in the wire format.
-    const KNOWN: [(Self, u16); 18] = [
-        (Self::UnknownPurpose, 1),
-        (Self::Rejected, 2),
-        (Self::BadName, 3),
-        (Self::TooLarge, 4),
-        (Self::StorageFull, 5),
-        (Self::Busy, 6),
-        (Self::Protocol, 7),
-        (Self::DuplicateId, 8),
-        (Self::UnsupportedVersion, 9),
-        (Self::DigestMismatch, 10),
-        (Self::SizeMismatch, 11),
-        (Self::Io, 12),
-        (Self::Stalled, 13),
-        (Self::Cancelled, 14),
-        (Self::ShuttingDown, 15),
-        (Self::AckLevel, 16),
-        (Self::Exists, 17),
-        (Self::Skipped, 18),
-    ];
-
-    /// Returns the number in the wire format. `formats/transfer.md` lists the codes.
-    #[doc(hidden)]
-    pub fn to_u16(self) -> u16 {
-        match self {
-            Self::Other(code) => code,
-            known => Self::KNOWN.iter().find(|it| it.0 == known).map_or(0, |it| it.1),
-        }
-    }
-
-    /// Converts a number from the wire format.
-    #[doc(hidden)]
-    pub fn from_u16(code: u16) -> Self {
-        Self::KNOWN.iter().find(|it| it.1 == code).map_or(Self::Other(code), |it| it.0)
-    }
-}
-
-impl fmt::Display for FailureCode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = match self {
-            Self::UnknownPurpose => "the receiver has no policy for this `purpose` label",
-            Self::Rejected => "rejected by policy",
-            Self::BadName => "bad name",
-            Self::TooLarge => "too large",
-            Self::StorageFull => "disk full",
-            Self::Busy => "busy",
-            Self::Protocol => "protocol violation",
-            Self::DuplicateId => "transfer id already used",
-            Self::UnsupportedVersion => "unsupported protocol version",
-            Self::DigestMismatch => "digest mismatch",
-            Self::SizeMismatch => "size mismatch",
-            Self::Io => "input/output error",
-            Self::Stalled => "stalled",
-            Self::Cancelled => "cancelled",
-            Self::ShuttingDown => "shutting down",
-            Self::AckLevel => "acknowledgement level not possible",
-            Self::Exists => "name exists",
-            Self::Skipped => "skipped",
-            Self::Other(code) => return write!(f, "failure code {code}"),
-        };
-        f.write_str(text)
+codes! {
+    /// Reason of a refused or failed transfer.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    FailureCode {
+        /// The receiver has no policy for this purpose.
+        UnknownPurpose = 1: "the receiver has no policy for this `purpose` label",
+        /// The policy of the receiver refused the chunk.
+        Rejected = 2: "rejected by policy",
+        /// The offered name is not a plain file name.
+        BadName = 3: "bad name",
+        /// The chunk exceeds a limit of the receiver.
+        TooLarge = 4: "too large",
+        /// The receiver has too little free disk space.
+        StorageFull = 5: "disk full",
+        /// The receiver is at its limit of transfers or memory, or an earlier transfer of the
+        /// content has not finished.
+        Busy = 6: "busy",
+        /// A message violated the protocol.
+        Protocol = 7: "protocol violation",
+        /// The receiver has a transfer with this id, in progress or finished.
+        DuplicateId = 8: "transfer id already used",
+        /// The receiver does not support this version of the protocol.
+        UnsupportedVersion = 9: "unsupported protocol version",
+        /// The received content differs from the content that the sender hashed.
+        DigestMismatch = 10: "digest mismatch",
+        /// The number of received bytes differs from the announced size.
+        SizeMismatch = 11: "size mismatch",
+        /// The node could not read or write a file.
+        Io = 12: "input/output error",
+        /// There was no activity for the idle timeout.
+        Stalled = 13: "stalled",
+        /// The sender cancelled the transfer.
+        Cancelled = 14: "cancelled",
+        /// The node is shutting down.
+        ShuttingDown = 15: "shutting down",
+        /// The destination does not support the requested acknowledgement level.
+        AckLevel = 16: "acknowledgement level not possible",
+        /// The name exists at the receiver, and its policy is
+        /// [`Existing::Refuse`](crate::Existing::Refuse).
+        Exists = 17: "name exists",
+        /// The name exists at the receiver and stays as it is, because the policy is
+        /// [`Existing::Skip`](crate::Existing::Skip).
+        Skipped = 18: "skipped",
     }
 }
 
@@ -495,12 +429,33 @@ mod tests {
 
     #[test]
     fn every_code_survives_the_wire() {
-        for (i, (code, _)) in FailureCode::KNOWN.into_iter().enumerate() {
+        use FailureCode::*;
+        let known = [
+            UnknownPurpose,
+            Rejected,
+            BadName,
+            TooLarge,
+            StorageFull,
+            Busy,
+            Protocol,
+            DuplicateId,
+            UnsupportedVersion,
+            DigestMismatch,
+            SizeMismatch,
+            Io,
+            Stalled,
+            Cancelled,
+            ShuttingDown,
+            AckLevel,
+            Exists,
+            Skipped,
+        ];
+        for (i, code) in known.into_iter().enumerate() {
             assert_eq!(code.to_u16() as usize, i + 1, "{code:?} must stay at its place");
             assert_eq!(FailureCode::from_u16(code.to_u16()), code);
         }
         for n in [0, 19, 999, u16::MAX] {
-            assert_eq!(FailureCode::from_u16(n), FailureCode::Other(n));
+            assert_eq!(FailureCode::from_u16(n), Other(n));
         }
     }
 }

@@ -64,6 +64,7 @@
 mod brief_work;
 mod cause;
 mod clock;
+mod codes;
 mod digest;
 mod directory;
 mod display;

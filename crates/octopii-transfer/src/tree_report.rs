@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::cause::Cause;
+use crate::codes::codes;
 use crate::{Digest, TransferId, display_path};
 
 /// Result of a directory transfer. Counts all entries, and lists failed ones up to
@@ -114,97 +115,46 @@ impl fmt::Display for FailedEntry {
     }
 }
 
-/// Reason why an entry was not transferred, or not removed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
-pub enum FailureReason {
-    /// The name is too long, or is reserved for Octopii's own files.
-    BadName,
-    /// The receiver has something with this name that it cannot replace.
-    NameConflict,
-    /// A limit of the receiver is exceeded: depth, number of entries or bytes.
-    Limit,
-    /// The disk of the receiver is full, or the file does not fit on it.
-    StorageFull,
-    /// The receiver could not read or write, or the disk of the sender has reported an input/output
-    /// error.
-    Io,
-    /// The received content differs from the digest of the sender.
-    DigestMismatch,
-    /// The source changed during the transfer.
-    Changed,
-    /// The sender cannot read the entry.
-    Unreadable,
-    /// The entry is a symbolic link that can point outside the directory, or the receiver does not
-    /// allow symlinks.
-    Link,
-    /// The entry is a device, a pipe, a socket, or a symbolic link that the options leave out.
-    UnsupportedType,
-    /// The receiver has refused the directory of this entry.
-    InRefusedDirectory,
-    /// A reason that this version does not know.
-    Other(u16),
-    /// The entry was removed from the source after the sender had listed it, or was missing only
-    /// from the listing.
-    Vanished,
+codes! {
+    /// Reason why an entry was not transferred, or not removed.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    FailureReason {
+        /// The name is too long, or is reserved for Octopii's own files.
+        BadName = 1: "bad name",
+        /// The receiver has something with this name that it cannot replace.
+        NameConflict = 2: "something else has this name",
+        /// A limit of the receiver is exceeded: depth, number of entries or bytes.
+        Limit = 3: "limit exceeded",
+        /// The disk of the receiver is full, or the file does not fit on it.
+        StorageFull = 4: "disk full",
+        /// The receiver could not read or write, or the disk of the sender has reported an
+        /// input/output error.
+        Io = 5: "input/output error",
+        /// The received content differs from the digest of the sender.
+        DigestMismatch = 6: "digest mismatch",
+        /// The source changed during the transfer.
+        Changed = 7: "changed meanwhile",
+        /// The sender cannot read the entry.
+        Unreadable = 8: "unreadable",
+        /// The entry is a symbolic link that can point outside the directory, or the receiver does
+        /// not allow symlinks.
+        Link = 9: "symbolic link",
+        /// The entry is a device, a pipe, a socket, or a symbolic link that the options leave out.
+        UnsupportedType = 10: "not a regular file",
+        /// The receiver has refused the directory of this entry.
+        InRefusedDirectory = 11: "its directory was refused",
+        // Code 12 marks a warning.
+        /// The entry was removed from the source after the sender had listed it, or was missing
+        /// only from the listing.
+        Vanished = 13: "vanished",
+    }
 }
 
 impl FailureReason {
-    /// The reasons with their codes. Code 12 marks a warning.
-    const KNOWN: [(Self, u16); 12] = [
-        (Self::BadName, 1),
-        (Self::NameConflict, 2),
-        (Self::Limit, 3),
-        (Self::StorageFull, 4),
-        (Self::Io, 5),
-        (Self::DigestMismatch, 6),
-        (Self::Changed, 7),
-        (Self::Unreadable, 8),
-        (Self::Link, 9),
-        (Self::UnsupportedType, 10),
-        (Self::InRefusedDirectory, 11),
-        (Self::Vanished, 13),
-    ];
-
     /// Returns whether a sender that leaves an entry out for this reason only
     /// [omits](TreeReport::omitted) it.
     pub fn is_omission(self) -> bool {
         matches!(self, Self::UnsupportedType | Self::Vanished)
-    }
-
-    /// Returns the code of the directory format (see `formats/tree.md`).
-    #[doc(hidden)]
-    pub fn to_u16(self) -> u16 {
-        match self {
-            Self::Other(code) => code,
-            known => Self::KNOWN.iter().find(|it| it.0 == known).map_or(0, |it| it.1),
-        }
-    }
-
-    /// Converts a code of the directory format.
-    #[doc(hidden)]
-    pub fn from_u16(code: u16) -> Self {
-        Self::KNOWN.iter().find(|it| it.1 == code).map_or(Self::Other(code), |it| it.0)
-    }
-}
-
-impl fmt::Display for FailureReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::BadName => "bad name",
-            Self::NameConflict => "something else has this name",
-            Self::Limit => "limit exceeded",
-            Self::StorageFull => "disk full",
-            Self::Io => "input/output error",
-            Self::DigestMismatch => "digest mismatch",
-            Self::Changed => "changed meanwhile",
-            Self::Unreadable => "unreadable",
-            Self::Link => "symbolic link",
-            Self::UnsupportedType => "not a regular file",
-            Self::InRefusedDirectory => "its directory was refused",
-            Self::Vanished => "vanished",
-            Self::Other(code) => return write!(f, "failure code {code}"),
-        })
     }
 }
 
@@ -315,13 +265,28 @@ mod tests {
 
     #[test]
     fn every_reason_survives_the_wire() {
-        for ((failure, _), code) in FailureReason::KNOWN.into_iter().zip((1..=11).chain([13])) {
+        use FailureReason::*;
+        let known = [
+            BadName,
+            NameConflict,
+            Limit,
+            StorageFull,
+            Io,
+            DigestMismatch,
+            Changed,
+            Unreadable,
+            Link,
+            UnsupportedType,
+            InRefusedDirectory,
+            Vanished,
+        ];
+        for (failure, code) in known.into_iter().zip((1..=11).chain([13])) {
             assert_eq!(failure.to_u16(), code, "{failure:?} must stay at its place");
             assert_eq!(FailureReason::from_u16(failure.to_u16()), failure);
         }
         for n in [0, 12, 14, u16::MAX] {
-            assert_eq!(FailureReason::from_u16(n), FailureReason::Other(n));
-            assert_eq!(FailureReason::Other(n).to_u16(), n);
+            assert_eq!(FailureReason::from_u16(n), Other(n));
+            assert_eq!(Other(n).to_u16(), n);
         }
     }
 }
