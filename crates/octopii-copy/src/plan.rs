@@ -100,7 +100,7 @@ pub struct Landing {
 /// The origin of a stream.
 pub trait StreamSource: Send + Sync {
     /// Starts the stream.
-    fn open(&self) -> Result<octopii_files::internal::Source, Error>;
+    fn open(&self) -> Result<octopii_transfer::Source, Error>;
 
     /// Returns whether a second stream has the content again. Standard input does not.
     fn is_repeatable(&self) -> bool;

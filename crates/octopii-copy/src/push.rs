@@ -5,10 +5,9 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 
-use octopii_files::internal::Source;
 use octopii_ssh::internal::Error;
 use octopii_transfer::internal::Bundle;
-use octopii_transfer::{ChunkSource, Receipt, TransferError, TransferPlan};
+use octopii_transfer::{ChunkSource, Receipt, Source, TransferError, TransferPlan};
 use tokio::sync::mpsc;
 
 use crate::event::{Event, TransferKind};

@@ -21,7 +21,6 @@ pub use crate::slots::{FILES_AT_ONCE, RequestSlot, RequestSlots};
 pub use crate::temporary::{RefusingPolicy, sweep_after_success, transfer_options};
 pub use crate::transfer::options::{All, One, SendToAll, Transfer};
 pub use crate::transfer::send::distinct;
-pub use crate::transfer::source::Source;
 pub use crate::transfer::watch::{Watch, WatchEvent};
 pub use crate::user_dirs::{replace_tilde, state_dir, xdg_dir};
 

@@ -4,5 +4,4 @@ mod methods;
 pub(crate) mod options;
 pub(crate) mod send;
 mod setters;
-pub(crate) mod source;
 pub(crate) mod watch;

@@ -60,8 +60,8 @@ impl SourceView {
         }))
     }
 
-    pub(super) fn content(self: &Arc<Self>) -> octopii_files::internal::Source {
-        octopii_files::internal::Source::view(
+    pub(super) fn content(self: &Arc<Self>) -> octopii_transfer::Source {
+        octopii_transfer::Source::view(
             Arc::clone(self) as _,
             self.tree.common_base().unwrap_or_default(),
         )

@@ -30,13 +30,13 @@ pub(crate) mod pairing;
 
 pub use octopii_files::internal::{
     All, Fetch, FetchError, FetchEvent, FetchWatch, Fetched, One, SendToAll, SharedFile,
-    SharedFiles, SharedKind, SharedPath, Source, Transfer, Watch, WatchEvent,
+    SharedFiles, SharedKind, SharedPath, Transfer, Watch, WatchEvent,
 };
 pub use octopii_transfer::{
     AckLevel, Acknowledgement, ChunkSource, Depth, Destination, Digest, EntryError, EntryOutcome,
     Exclude, Existing, FailedEntry, FailureCode, FailureReason, InboxPolicy, Location, NotADigest,
     Offer, Phase, Pipe, Progress, ProgressFn, ProgressStream, Receipt, ReceivePolicy,
-    ReceivedChunk, ReceivedTree, Refusal, SourceError, Topology, TransferError, TransferId,
+    ReceivedChunk, ReceivedTree, Refusal, Source, SourceError, Topology, TransferError, TransferId,
     TransferOptions, TransferPlan, TransferResult, TransferStatus, TreeDestination, TreeInbox,
     TreeLimits, TreeOffer, TreePolicy, TreeProgress, TreeReport, TreeTerms, Warning, WarningKind,
     check_file_name, decode_name, display_path, display_text, encode_name,

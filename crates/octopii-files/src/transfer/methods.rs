@@ -3,12 +3,11 @@
 
 use std::path::PathBuf;
 
-use octopii_transfer::Digest;
+use octopii_transfer::{Digest, Source};
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, ConnectError};
 
 use super::options::{All, One, Transfer};
-use super::source::Source;
 use crate::fetch::caller::FetchingNode;
 use crate::fetch::error::FetchError;
 use crate::fetch::list::SharedFiles;
@@ -23,7 +22,7 @@ impl FileNode {
         source: impl Into<Source>,
         peer: impl TryInto<Address, Error: Into<ConnectError>>,
     ) -> Transfer<One> {
-        Transfer::new(self.clone(), source.into().0, One(peer.try_into().map_err(Into::into)))
+        Transfer::new(self.clone(), source.into(), One(peer.try_into().map_err(Into::into)))
     }
 
     /// Sends a file, a directory or memory to several peers, which relay it to each other.
@@ -38,7 +37,7 @@ impl FileNode {
         let peers: Vec<P> = peers.into_iter().collect();
         let addresses =
             peers.iter().map(|peer| peer.clone().try_into().map_err(Into::into)).collect();
-        Transfer::new(self.clone(), source.into().0, All { peers, addresses })
+        Transfer::new(self.clone(), source.into(), All { peers, addresses })
     }
 
     /// Fetches a file or directory that a peer shares.

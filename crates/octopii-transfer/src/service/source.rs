@@ -36,15 +36,23 @@ impl Source {
     /// Sends a stream of unknown length to one peer. Give it a
     /// [name](crate::TransferPlan::name).
     ///
-    /// The stream is read once, so its transfer is neither retried nor resumed. If the content is
-    /// incomplete, the reader must return an error. If it cannot, use [`pipe`](Self::pipe).
+    /// The stream is read once, on Octopii's threads. If the transfer is interrupted, it can
+    /// therefore neither be retried nor resumed. The latest 40 MiB stay in memory, to replace
+    /// damaged blocks. The reader can be silent for any time.
+    ///
+    /// The receiver gives the file its final name when the reader reaches its end. If the content
+    /// is incomplete, the reader must return an error instead. If it cannot, use
+    /// [`pipe`](Self::pipe).
     pub fn stream(reader: impl AsyncRead + Send + 'static) -> Self {
         Self(SourceKind::Stream(Box::pin(reader), StreamEnd::Complete))
     }
 
     /// Like [`stream`](Self::stream), for a reader that also ends normally if its writer fails,
-    /// such as standard input. The transfer fails if the stream is empty, or if it would replace a
-    /// file. Receivers before version 0.2.0 replace the file all the same.
+    /// such as standard input or the output of a child process.
+    ///
+    /// The content may be incomplete, so it replaces no file. A receiver that would do so refuses
+    /// the transfer with [`FailureCode::Exists`](crate::FailureCode::Exists) before anything is
+    /// read, unless its version is below 0.2.0. An empty pipe fails too.
     pub fn pipe(reader: impl AsyncRead + Send + 'static) -> Self {
         Self(SourceKind::Stream(Box::pin(reader), StreamEnd::Unconfirmed))
     }

@@ -4,12 +4,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use octopii_files::internal::{
-    All, Fetch, FetchError, One, SharedFiles, Source, Transfer, distinct,
-};
+use octopii_files::internal::{All, Fetch, FetchError, One, SharedFiles, Transfer, distinct};
 use octopii_transfer::{
-    ChunkSource, Digest, Offer, Receipt, ReceivedChunk, TransferError, TransferId, TransferPlan,
-    TransferResult, TransferStatus,
+    ChunkSource, Digest, Offer, Receipt, ReceivedChunk, Source, TransferError, TransferId,
+    TransferPlan, TransferResult, TransferStatus,
 };
 use octopii_transport::{Address, ConnectError};
 use tokio::io::AsyncWrite;
