@@ -157,10 +157,6 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-pub(crate) fn put_time(out: &mut Vec<u8>, time: Timestamp) {
-    time.put(out);
-}
-
 /// Reader for the body of a message. Never reads beyond its end.
 pub(crate) struct BodyReader<'a>(pub(crate) &'a [u8]);
 

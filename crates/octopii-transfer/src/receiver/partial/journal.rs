@@ -12,6 +12,7 @@ use octopii_vfs::{FileHandle, Vfs};
 
 use crate::Digest;
 use crate::digest::checksum;
+use crate::protocol::framing::{BodyReader, Malformed, put};
 use crate::protocol::{CHECKPOINT, ResumeKey, ResumePoint};
 
 const MAGIC: &[u8; 8] = b"OCTOPRT1";
@@ -191,9 +192,7 @@ impl ResumedContent {
 
 pub(crate) fn encode_header(about: &JournalHeader) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
-    out.extend_from_slice(&about.key.0);
-    out.extend_from_slice(&about.size.unwrap_or(UNKNOWN).to_le_bytes());
-    out.extend_from_slice(&about.block_size.to_le_bytes());
+    put(&mut out, &[&about.key.0, &about.size.unwrap_or(UNKNOWN), &about.block_size]);
     let checksum = checksum(&[&out]);
     out.extend_from_slice(&checksum);
     out
@@ -205,11 +204,9 @@ pub(crate) fn encode_record(
     entries: &[JournalEntry],
 ) -> Vec<u8> {
     let mut out = Vec::with_capacity(RECORD + entries.len() * ENTRY + CHECKSUM);
-    out.extend_from_slice(&first.to_le_bytes());
-    out.extend_from_slice(&(entries.len() as u32).to_le_bytes());
+    put(&mut out, &[&first, &(entries.len() as u32)]);
     for entry in entries {
-        out.extend_from_slice(&entry.chain.0);
-        out.extend_from_slice(&entry.crc.to_le_bytes());
+        put(&mut out, &[&entry.chain.0, &entry.crc]);
     }
     let checksum = checksum(&[&about.key.0, &out]);
     out.extend_from_slice(&checksum);
@@ -231,7 +228,7 @@ pub(crate) fn decode(bytes: &[u8], about: &JournalHeader) -> Option<(Vec<Journal
         return None;
     }
     let mut entries: Vec<JournalEntry> = Vec::new();
-    while let Some((first, new, after)) = decode_record(rest, about) {
+    while let Ok((first, new, after)) = decode_record(rest, about) {
         let Some(kept) = usize::try_from(first).ok().filter(|&first| first <= entries.len()) else {
             break;
         };
@@ -245,24 +242,19 @@ pub(crate) fn decode(bytes: &[u8], about: &JournalHeader) -> Option<(Vec<Journal
 fn decode_record<'a>(
     bytes: &'a [u8],
     about: &JournalHeader,
-) -> Option<(u64, Vec<JournalEntry>, &'a [u8])> {
-    let first = u64::from_le_bytes(*bytes.first_chunk()?);
-    let count = u32::from_le_bytes(*bytes.get(8..)?.first_chunk()?) as usize;
-    let len = count.checked_mul(ENTRY)?.checked_add(RECORD)?;
-    let (record, rest) = bytes.split_at_checked(len)?;
-    let (expected, rest) = rest.split_at_checked(CHECKSUM)?;
-    if checksum(&[&about.key.0, record]) != expected {
-        return None;
+) -> Result<(u64, Vec<JournalEntry>, &'a [u8]), Malformed> {
+    let mut r = BodyReader(bytes);
+    let first = r.u64()?;
+    let mut entries = Vec::new();
+    for _ in 0..r.u32()? {
+        entries.push(JournalEntry { chain: HashState(r.array()?), crc: r.u32()? });
     }
-    let (entries, _) = record[RECORD..].as_chunks::<ENTRY>();
-    let entry = |entry: &[u8; ENTRY]| {
-        let (chain, crc) = entry.split_first_chunk()?;
-        Some(JournalEntry {
-            chain: HashState(*chain),
-            crc: u32::from_le_bytes(crc.try_into().ok()?),
-        })
-    };
-    Some((first, entries.iter().map(entry).collect::<Option<_>>()?, rest))
+
+    let record = &bytes[..bytes.len() - r.0.len()];
+    if r.array()? != checksum(&[&about.key.0, record]) {
+        return Err(Malformed("the record is damaged"));
+    }
+    Ok((first, entries, r.0))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use octopii_vfs::{Timestamp, VfsDir};
 
 use crate::directory::protocol::TreeOrigin;
 use crate::old_data::upgrade_owner_record;
-use crate::protocol::framing::{BodyReader, Malformed, put_time};
+use crate::protocol::framing::{BodyReader, Malformed, WireField, flags, put};
 use crate::protocol::name::is_own_name;
 use crate::{Digest, TransferId};
 
@@ -161,16 +161,11 @@ impl OwnerRecord {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let flag = |set, flag| if set { flag } else { 0 };
-        let mut out = vec![
-            VERSION,
-            flag(self.complete, FLAG_COMPLETE) | flag(self.is_doubtful, FLAG_DOUBTFUL),
-        ];
-        out.extend_from_slice(&self.inode.to_le_bytes());
-        put_time(&mut out, self.created);
-        out.extend_from_slice(&self.source);
-        out.extend_from_slice(&self.node.to_le_bytes());
-        out.extend_from_slice(&self.transfer.map_or(0, |transfer| transfer.0).to_le_bytes());
+        let flags = flags(&[(self.complete, FLAG_COMPLETE), (self.is_doubtful, FLAG_DOUBTFUL)]);
+        let transfer = self.transfer.map_or(0, |transfer| transfer.0);
+        let mut out = Vec::new();
+        put(&mut out, &[&VERSION, &flags, &self.inode, &self.created]);
+        put(&mut out, &[&self.source, &self.node, &transfer]);
         self.origin.put(&mut out);
         out.extend(self.samples.iter().flat_map(|sample| sample.to_le_bytes()));
         out
@@ -218,6 +213,6 @@ fn sample(base: &dyn VfsDir, path: &Path) -> Option<u64> {
     }
 
     let mut bytes = [path.as_os_str().as_bytes(), &found.len.to_le_bytes()].concat();
-    put_time(&mut bytes, found.modified);
+    found.modified.put(&mut bytes);
     Digest::of(&bytes).0.first_chunk().copied().map(u64::from_le_bytes)
 }
