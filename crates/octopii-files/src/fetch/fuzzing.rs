@@ -67,7 +67,7 @@ pub fn fetch_messages() -> Vec<Vec<u8>> {
     messages.into_iter().flatten().collect()
 }
 
-fn report() -> TreeReport {
+pub(super) fn report() -> TreeReport {
     let error = EntryError::new(FailureReason::Unreadable, "cannot be read");
     TreeReport {
         id: TransferId(1),

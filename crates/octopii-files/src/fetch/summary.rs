@@ -178,37 +178,14 @@ fn encode_path(path: &Path) -> ByteBuf {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use octopii_transfer::{Digest, TransferId};
-
     use super::*;
+    use crate::fetch::fuzzing;
 
     /// The text that version 0.1.6 sends and expects.
     const MIXED: &str = "changed while it was read, so its copy can mix versions";
 
     fn report(warnings: Vec<Warning>) -> TreeReport {
-        TreeReport {
-            id: TransferId(1),
-            name: "logs".into(),
-            stored: 1,
-            stored_bytes: 1,
-            resumed_bytes: 0,
-            sent_bytes: 1,
-            unchanged: 0,
-            retries: 0,
-            stored_before: 0,
-            stored_bytes_before: 0,
-            removed_before: 0,
-            directories: 1,
-            removed: 0,
-            failed: 0,
-            omitted: 0,
-            failures: Vec::new(),
-            warnings,
-            manifest: Digest([0; 32]),
-            duration: Duration::ZERO,
-        }
+        TreeReport { failed: 0, failures: Vec::new(), warnings, ..fuzzing::report() }
     }
 
     #[test]
