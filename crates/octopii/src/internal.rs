@@ -1,6 +1,7 @@
 //! Items for the other crates of Octopii. They are no part of the API, and can change with every
 //! version.
 
+pub use octopii_files::internal::releases::{ManifestEntry, ManifestEntryKind};
 pub use octopii_files::internal::{
     Download, ECHO, RefusingPolicy, client_bind_address, has_ipv6, sweep_after_success,
     transfer_options,
@@ -36,7 +37,7 @@ pub use crate::data_dir::identity_files::{read_authority, read_external};
 pub use crate::data_dir::local_authority::local_authority;
 pub use crate::metrics::verdict::Verdict;
 pub use crate::node::guest::Guest;
-pub use crate::release::held::{HeldVersion, Listed};
+pub use crate::release::held::HeldVersion;
 pub use crate::release::switch::RolledBack;
 pub use crate::service::health::Report;
 pub use crate::transfer::pairing::PairingSetup;

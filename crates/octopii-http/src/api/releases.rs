@@ -1,10 +1,12 @@
 //! Releases, their status, and the files of their versions.
 
 use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStrExt;
 
 use axum::http::{HeaderMap, Method, Uri};
 use axum::response::Response;
-use octopii::internal::{HeldVersion, Listed};
+use octopii::internal::{self, HeldVersion, ManifestEntryKind};
+use octopii::transfer::Digest;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -128,15 +130,14 @@ pub(super) enum ManifestEntry {
     Link { path: Data, target: Data },
 }
 
-fn describe(entry: Listed) -> ManifestEntry {
-    match entry {
-        Listed::Directory { path, mode } => ManifestEntry::Directory { path: Data(path), mode },
-        Listed::File { path, mode, size, digest } => {
-            ManifestEntry::File { path: Data(path), mode, size, sha256: digest.to_string() }
+fn describe(entry: internal::ManifestEntry) -> ManifestEntry {
+    let path = Data(entry.path().as_os_str().as_bytes().to_vec());
+    match entry.kind {
+        ManifestEntryKind::Directory { mode } => ManifestEntry::Directory { path, mode },
+        ManifestEntryKind::File { mode, size, digest } => {
+            ManifestEntry::File { path, mode, size, sha256: Digest(digest).to_string() }
         }
-        Listed::Link { path, target } => {
-            ManifestEntry::Link { path: Data(path), target: Data(target) }
-        }
+        ManifestEntryKind::Link(target) => ManifestEntry::Link { path, target: Data(target) },
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, try_unfold};
 use octopii_files::internal::releases::{
-    FILES, MANIFEST, ManifestEntry, ManifestEntryKind, installed, manifest_entries, summarize,
+    FILES, MANIFEST, ManifestEntry, installed, manifest_entries, summarize,
 };
 use octopii_files::internal::{ContentCheck, Download, RequestSlot};
 use octopii_macros::compile_once;
@@ -43,15 +43,6 @@ impl std::fmt::Debug for HeldVersion {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("HeldVersion").field("version", &self.version).finish_non_exhaustive()
     }
-}
-
-/// An entry of a version, with its path.
-#[derive(Debug)]
-#[expect(missing_docs, reason = "the fields are those of a manifest")]
-pub enum Listed {
-    Directory { path: Vec<u8>, mode: u32 },
-    File { path: Vec<u8>, mode: u32, size: u64, digest: Digest },
-    Link { path: Vec<u8>, target: Vec<u8> },
 }
 
 impl Guest {
@@ -131,7 +122,9 @@ impl HeldVersion {
     /// Checks the manifest against the record, and returns its entries page by page. A directory
     /// precedes its entries.
     #[compile_once]
-    pub async fn list(self) -> Result<BoxStream<'static, Result<Vec<Listed>, Status>>, Status> {
+    pub async fn list(
+        self,
+    ) -> Result<BoxStream<'static, Result<Vec<ManifestEntry>, Status>>, Status> {
         let manifest = self.manifest.clone();
         let executor = self.executor.clone();
         if executor.blocking(move || summarize(&manifest)).await.map_err(unreadable)?
@@ -143,8 +136,8 @@ impl HeldVersion {
             try_unfold((manifest_entries(&self.manifest), self), move |(mut entries, held)| {
                 let executor = executor.clone();
                 let read = move || {
-                    let page = entries.by_ref().take(PAGE).map(|entry| entry.map(Listed::new));
-                    let page = page.collect::<io::Result<Vec<_>>>().map_err(unreadable)?;
+                    let page = entries.by_ref().take(PAGE).collect::<io::Result<Vec<_>>>();
+                    let page = page.map_err(unreadable)?;
                     Ok((!page.is_empty()).then_some((page, (entries, held))))
                 };
                 async move { executor.blocking(read).await }
@@ -188,19 +181,6 @@ impl HeldVersion {
         };
         let own = executor.clone();
         executor.blocking(move || open(own)).await
-    }
-}
-
-impl Listed {
-    fn new(entry: ManifestEntry) -> Self {
-        let path = entry.path().as_os_str().as_bytes().to_vec();
-        match entry.kind {
-            ManifestEntryKind::Directory { mode } => Self::Directory { path, mode },
-            ManifestEntryKind::File { mode, size, digest } => {
-                Self::File { path, mode, size, digest: Digest(digest) }
-            }
-            ManifestEntryKind::Link(target) => Self::Link { path, target },
-        }
     }
 }
 
