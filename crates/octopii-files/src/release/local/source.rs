@@ -117,38 +117,16 @@ impl ReleaseSource {
 
     fn open(vfs: &dyn Vfs, path: &Path, exclude: Exclude) -> io::Result<Self> {
         let real = vfs.canonicalize(path)?;
+        let names = path.file_name().zip(real.file_name());
+        let (dir, real, typed, file) = match (vfs.metadata(&real)?.kind, real.parent(), names) {
+            (FileKind::File | FileKind::Other, Some(parent), Some((name, own))) => {
+                let file = Some((name.to_owned(), own.into()));
+                (vfs.open_dir(parent)?, PathBuf::new(), path.with_file_name(""), file)
+            }
+            _ => (vfs.open_dir(&real)?, real, path.to_owned(), None),
+        };
         let exclude = Arc::new(exclude);
-        Ok(
-            match (vfs.metadata(&real)?.kind, real.parent(), path.file_name().zip(real.file_name()))
-            {
-                (FileKind::File | FileKind::Other, Some(parent), Some((name, own))) => {
-                    let dir = vfs.open_dir(parent)?;
-                    let file = Some((name.to_owned(), own.into()));
-                    let typed = path.with_file_name("");
-                    Self {
-                        dir,
-                        real: PathBuf::new(),
-                        typed,
-                        exclude,
-                        file,
-                        copies_links: false,
-                        stamp: 0,
-                    }
-                }
-                _ => {
-                    let dir = vfs.open_dir(&real)?;
-                    Self {
-                        dir,
-                        real,
-                        typed: path.to_owned(),
-                        exclude,
-                        file: None,
-                        copies_links: false,
-                        stamp: 0,
-                    }
-                }
-            },
-        )
+        Ok(Self { dir, real, typed, exclude, file, copies_links: false, stamp: 0 })
     }
 
     /// Replaces links by their content. In a copied directory, a link is unsafe if it leaves that
