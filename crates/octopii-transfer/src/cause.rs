@@ -9,6 +9,8 @@ pub(crate) struct Cause {
     /// All slots of a busy receiver are taken. A directory that another transfer has locked has the
     /// same code.
     pub(crate) is_at_limit: bool,
+    /// The memory of a busy receiver is in use. The sender does not learn this from a refusal.
+    pub(crate) lacks_memory: bool,
     /// A busy receiver is still storing a chunk of the same sender, which it has acknowledged
     /// early.
     pub(crate) is_still_storing: bool,

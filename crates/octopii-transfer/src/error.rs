@@ -232,8 +232,14 @@ impl TransferError {
             | Self::OutcomeUnknown { .. }
             | Self::ReplicaBehind { .. }
             | Self::StorageFull(_) => true,
-            _ => false,
+            _ => self.lacks_descriptor(),
         }
+    }
+
+    /// Returns whether the source cannot be opened because too many files are open.
+    pub(crate) fn lacks_descriptor(&self) -> bool {
+        let Self::Source(SourceError::Unreadable { error, .. }) = self else { return false };
+        matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
     }
 
     /// Creates the error of a receiver that refuses or ends a transfer.

@@ -20,7 +20,7 @@ use crate::sender::{SendOutcome, send};
 use crate::shared::SharedServiceState;
 use crate::{Topology, TransferPlan};
 
-pub(crate) use distribute::{Recipient, distribute as chain};
+pub(crate) use distribute::{PeerOutcome, Recipient, distribute as chain};
 
 /// Minimum size of a chunk for a chain. Smaller chunks do not justify the additional round trips.
 pub const WORTH_A_CHAIN: u64 = 8 << 20;
@@ -28,7 +28,7 @@ pub const WORTH_A_CHAIN: u64 = 8 << 20;
 /// Collects outcomes until all are present or the quorum is decided. Also returns whether
 /// more outcomes will follow.
 pub(crate) async fn collect(
-    outcomes: &mut mpsc::Receiver<(usize, SendOutcome)>,
+    outcomes: &mut mpsc::Receiver<PeerOutcome>,
     peers: usize,
     quorum: Option<usize>,
     on_outcome: impl Fn(usize, &SendOutcome),
@@ -45,7 +45,7 @@ pub(crate) async fn collect(
         on_outcome(i, &outcome);
         good += usize::from(outcome.result.is_ok());
         ended += usize::from(all[i].is_none());
-        all[i] = Some(outcome);
+        all[i] = Some(*outcome);
     }
     (all, ended < peers)
 }
@@ -55,7 +55,7 @@ pub(crate) async fn dispatch(
     source: SendSource,
     peers: Vec<Recipient>,
     mut plan: TransferPlan,
-    outcomes: mpsc::Sender<(usize, SendOutcome)>,
+    outcomes: mpsc::Sender<PeerOutcome>,
 ) {
     if peers.len() > 1 {
         plan.hash_cache.enable();
@@ -77,7 +77,7 @@ pub(crate) async fn dispatch(
         }
     };
     if in_a_chain {
-        return chain(shared, source, peers, plan, outcomes).await;
+        return Box::pin(chain(shared, source, peers, plan, outcomes)).await;
     }
     // Dropping the set ends its tasks.
     let mut tasks = JoinSet::new();
@@ -88,7 +88,7 @@ pub(crate) async fn dispatch(
         tasks.spawn(async move {
             if let Some(outcome) = peer.cancellation.run_until_cancelled(sending).await {
                 // An error means that the caller has dropped the receiving half.
-                let _ = outcomes.send((at, outcome)).await;
+                let _ = outcomes.send((at, Box::new(outcome))).await;
             }
         });
     }

@@ -93,7 +93,9 @@ mod shared;
 mod status;
 mod tracker;
 mod tree_report;
+mod turn;
 mod warnings;
+mod weak_map;
 
 pub use digest::{Digest, NotADigest};
 #[cfg(feature = "fuzzing")]

@@ -23,6 +23,7 @@ use octopii_sha256::internal::HashCache;
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, NodeId};
 use octopii_vfs::internal::ChangedDirs;
+use tokio::time::Instant;
 
 use self::copy_links::CopyLinks;
 use self::missing_disks::MissingDisks;
@@ -64,6 +65,7 @@ pub(crate) const MAX_LINK_DESTS: usize = 20;
 pub(crate) const MAX_LINK_DEST: usize = 4095;
 
 pub(crate) type OnMixed = Arc<dyn Fn() + Send + Sync>;
+type OnAccepted = Arc<dyn Fn() + Send + Sync>;
 type OnHashed = Arc<dyn Fn(Digest) + Send + Sync>;
 type OnEntry = Arc<dyn Fn(SocketAddr, &Path, &EntryOutcome) + Send + Sync>;
 type OnResult = Arc<dyn Fn(Address, Result<Receipt, TransferError>) + Send + Sync>;
@@ -106,6 +108,9 @@ macro_rules! options {
             pub(crate) on_hashed: Option<OnHashed>,
             pub(crate) on_result: Option<OnResult>,
             pub(crate) on_arrived: Option<OnArrived>,
+            pub(crate) on_accepted: Option<OnAccepted>,
+            /// The start of a push that has waited for its turn. Its time limits count from then.
+            pub(crate) started: Option<Instant>,
             pub(crate) is_part_of_directory: bool,
             pub(crate) hash_cache: HashCache,
         }
@@ -118,6 +123,8 @@ macro_rules! options {
                     existing: None,
                     is_part_of_directory: false,
                     hash_cache: HashCache::default(),
+                    started: None,
+                    on_accepted: None,
                     on_hashed: None,
                     on_result: None,
                     on_arrived: None,
@@ -370,6 +377,17 @@ impl TransferPlan {
     pub fn on_result(&mut self, callback: OnResult) -> &mut Self {
         self.on_result = Some(callback);
         self
+    }
+
+    /// Returns the time from which the time limits of a transfer count that begins now.
+    pub(crate) fn start_time(&self) -> Instant {
+        self.started.unwrap_or_else(Instant::now)
+    }
+
+    pub(crate) fn report_accepted(&self) {
+        if let Some(callback) = &self.on_accepted {
+            callback();
+        }
     }
 
     pub(crate) fn report_result(

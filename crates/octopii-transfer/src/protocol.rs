@@ -14,6 +14,7 @@ pub(crate) mod inode;
 pub(crate) mod name;
 pub(crate) mod offer;
 pub(crate) mod outcome;
+pub(crate) mod queued;
 pub(crate) mod relay;
 pub(crate) mod sample;
 pub(crate) mod sentences;

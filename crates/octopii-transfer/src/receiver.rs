@@ -14,6 +14,7 @@ pub(crate) mod preparation;
 pub(crate) mod relay;
 pub(crate) mod replies;
 pub(crate) mod session;
+pub(crate) mod slot_queue;
 pub(crate) mod state;
 pub(crate) mod status;
 pub(crate) mod write;

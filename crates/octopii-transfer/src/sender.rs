@@ -5,6 +5,7 @@ pub(crate) mod block_source;
 pub(crate) mod changing;
 pub(crate) mod checkpoints;
 pub(crate) mod content;
+pub(crate) mod descriptor_wait;
 pub(crate) mod difference;
 pub(crate) mod dry_run;
 pub(crate) mod encoding;
@@ -62,17 +63,17 @@ pub(crate) async fn send(
     source: SendSource,
     mut plan: TransferPlan,
 ) -> SendOutcome {
-    let started = Instant::now();
+    let started = plan.start_time();
     let preparing = async {
         let stored = StoredSource::open(&shared, source, &mut plan).await?;
-        Ok((stored, peer.resolve(&shared.endpoint, &plan, started).await?))
+        Ok((stored, shared.resolve(&peer, &plan, started).await?))
     };
     match preparing.await {
         Err(error) => SendOutcome::failed(error, started.elapsed()),
         Ok((stored, addr)) => {
             let size = Some(stored.source.size());
             let mut content = StoredContent::new(&shared, stored);
-            run(SendSession::new(shared, addr, plan, size, started), &mut content).await
+            run(&SendSession::new(shared, &peer, addr, plan, size, started), &mut content).await
         }
     }
 }
@@ -87,12 +88,12 @@ pub(crate) async fn send_stream(
 ) -> Result<Receipt, TransferError> {
     let started = Instant::now();
     plan.check()?;
-    let addr = peer.resolve(&shared.endpoint, &plan, started).await?;
+    let addr = shared.resolve(&peer, &plan, started).await?;
     let mut content = StreamContent::new(shared.executor.clone(), bytes, end);
-    run(SendSession::new(shared, addr, plan, None, started), &mut content).await.result
+    run(&SendSession::new(shared, &peer, addr, plan, None, started), &mut content).await.result
 }
 
-async fn run(session: SendSession, content: &mut dyn OutgoingContent) -> SendOutcome {
+async fn run(session: &SendSession, content: &mut dyn OutgoingContent) -> SendOutcome {
     let (outcome, stream) = session.run(content).await;
     stream.into_iter().for_each(OpenStream::finish);
     outcome

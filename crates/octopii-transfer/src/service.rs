@@ -2,13 +2,14 @@
 
 mod quorum;
 pub(crate) mod source;
+mod source_turns;
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -17,13 +18,14 @@ use futures_util::stream::BoxStream;
 use octopii_transport::internal::{PerClass, WorkClass};
 use octopii_transport::{Acceptor, ConnectError, Endpoint, Executor, StreamKind};
 use octopii_vfs::Vfs;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::source::{ResolvedSource, Source};
+use self::source_turns::{SourceTurn, SourceTurns};
 use crate::directory::{self, IncomingTrees, TreePolicy};
 use crate::fanout::unfinished::UnfinishedTransfers;
 use crate::peer_address::PeerAddress;
@@ -34,7 +36,6 @@ use crate::receiver::policy::panicked;
 use crate::receiver::state::{InstalledPolicy, ReceiverState};
 use crate::receiver::{local, session};
 use crate::reconnect::Reconnect;
-use crate::sender::checkpoints;
 use crate::sender::dry_run::would_send;
 use crate::sender::session::retry::Retry;
 use crate::sender::session::status_query;
@@ -60,8 +61,9 @@ struct Service {
     phase: watch::Sender<ServicePhase>,
     accepting: AbortOnDropHandle<()>,
     _sweeping: AbortOnDropHandle<()>,
-    /// Tasks that continue after their caller has returned.
-    background: Mutex<JoinSet<()>>,
+    /// Ends the tasks that continue after their caller has returned.
+    background: DropGuard,
+    source_turns: Arc<SourceTurns>,
     unfinished: UnfinishedTransfers,
 }
 
@@ -105,16 +107,6 @@ impl Transfer {
         endpoint.monitor().declare_limits(&tracker::LIMITS);
         endpoint.monitor().declare_limits(&[tracker::UNFINISHED]);
         let shared = SharedServiceState::new(endpoint, vfs, options);
-        if let Some(dir) = shared.options.state_dir.clone() {
-            let on = executor.clone();
-            let vfs = Arc::clone(&shared.vfs);
-            executor.spawn(async move {
-                let tidying = on.blocking(move || checkpoints::tidy(&*vfs, &dir, SystemTime::now()));
-                if let Err(e) = tidying.await {
-                    tracing::warn!(target: "octopii::state", "cannot clean up the state of earlier transfers: {e}");
-                }
-            });
-        }
         let receivers = Arc::new(ReceiverState::for_each_class(&shared));
         let trees = Arc::new(IncomingTrees::new(&receivers));
         let phase = watch::Sender::new(ServicePhase::Serving);
@@ -128,7 +120,8 @@ impl Transfer {
             phase,
             accepting,
             _sweeping: AbortOnDropHandle::new(executor.spawn(sweeper.run())),
-            background: Mutex::default(),
+            background: CancellationToken::new().drop_guard(),
+            source_turns: Arc::default(),
             unfinished: UnfinishedTransfers::new(shared.options.max_unfinished_memory),
         };
         Ok(Self { service: Arc::new(service) })
@@ -237,6 +230,9 @@ impl Transfer {
     /// the receipt. A directory with failed entries returns [`TransferError::Incomplete`]. A
     /// stream can have only one peer.
     ///
+    /// You can start any number of transfers. They wait for their turn, and only then open their
+    /// file or directory.
+    ///
     /// Dropping the future cancels all transfers. It can run on any executor.
     pub fn execute(
         &self,
@@ -253,13 +249,17 @@ impl Transfer {
         &self,
         source: Source,
         peers: Vec<PeerAddress>,
-        plan: TransferPlan,
+        mut plan: TransferPlan,
     ) -> BoxFuture<'_, PeerResults<Receipt>> {
         Box::pin(async move {
+            let is_on_disk = source.path().is_some();
+            let _turn = match self.wait_for_turn(is_on_disk, &peers, &mut plan).await {
+                Ok(turn) => turn,
+                Err(errors) => return errors.into_iter().map(Err).collect(),
+            };
             let shared = self.sender_for(&plan);
             let invalid = TransferError::InvalidOptions;
-            let opened =
-                source.open(&shared, plan.only_directory || plan.dry_run, plan.copy_links).await;
+            let opened = source.open(&shared, plan.only_directory || plan.dry_run, &plan).await;
             let error = match (opened, &peers[..]) {
                 (Ok(ResolvedSource::Chunk(chunk)), [peer])
                     if plan.quorum.is_none() && !plan.archive =>
@@ -319,24 +319,43 @@ impl Transfer {
         &self,
         source: Source,
         peers: Vec<PeerAddress>,
-        plan: TransferPlan,
+        mut plan: TransferPlan,
     ) -> BoxFuture<'_, PeerResults<bool>> {
         Box::pin(async move {
-            let error =
-                match source.open(&self.shared(), plan.only_directory, plan.copy_links).await {
-                    Ok(ResolvedSource::Chunk(chunk)) => {
-                        let ask = |peer| {
-                            self.run(would_send(self.shared(), peer, chunk.clone(), plan.clone()))
-                        };
-                        return join_all(peers.into_iter().map(ask)).await;
-                    }
-                    Ok(_) => TransferError::InvalidOptions(
-                        "`would_send` works only for files and in-memory buffers",
-                    ),
-                    Err(error) => error,
-                };
+            let is_on_disk = source.path().is_some();
+            let _turn = match self.wait_for_turn(is_on_disk, &peers, &mut plan).await {
+                Ok(turn) => turn,
+                Err(errors) => return errors.into_iter().map(Err).collect(),
+            };
+            let error = match source.open(&self.shared(), plan.only_directory, &plan).await {
+                Ok(ResolvedSource::Chunk(chunk)) => {
+                    let ask = |peer| {
+                        self.run(would_send(self.shared(), peer, chunk.clone(), plan.clone()))
+                    };
+                    return join_all(peers.into_iter().map(ask)).await;
+                }
+                Ok(_) => TransferError::InvalidOptions(
+                    "`would_send` works only for files and in-memory buffers",
+                ),
+                Err(error) => error,
+            };
             vec![Err(error); peers.len()]
         })
+    }
+
+    /// Waits until a push can open its source. Keep the turn until the push has ended.
+    async fn wait_for_turn(
+        &self,
+        is_on_disk: bool,
+        peers: &[PeerAddress],
+        plan: &mut TransferPlan,
+    ) -> Result<Option<SourceTurn>, Vec<TransferError>> {
+        let shared = self.sender_for(plan);
+        // The fetches that a node serves have had their turn.
+        if !is_on_disk || peers.is_empty() || shared.class == WorkClass::Fetch {
+            return Ok(None);
+        }
+        self.service.source_turns.wait(&shared, peers, plan).await.map(Some)
     }
 
     /// Runs a task on the executor of the service, so that the caller can run on any other.
@@ -529,12 +548,15 @@ async fn accept_streams(
     let executor = receivers[WorkClass::Application].executor.handle();
     let mut phase = phases.subscribe();
     let mut draining = false;
-    let mut openings = Openings::default();
+    let openings = Openings::default();
     let mut tasks = JoinSet::new();
     while !(draining && tasks.is_empty()) {
         tokio::select! {
             biased;
-            _ = phase.wait_for(|phase| *phase == ServicePhase::Draining), if !draining => draining = true,
+            _ = phase.wait_for(|phase| *phase == ServicePhase::Draining), if !draining => {
+                draining = true;
+                receivers.values().for_each(|receiver| receiver.close_queues());
+            }
             Some(ended) = tasks.join_next() => {
                 if let Err(e) = ended && e.is_panic() {
                     tracing::error!("a receive policy panicked, so its transfer failed");

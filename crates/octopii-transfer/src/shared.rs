@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
@@ -9,8 +10,8 @@ use std::{fmt, io};
 use bytes::Bytes;
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{
-    ConnectError, Connection, Endpoint, Executor, NodeId, RecvStream, SendStream, StreamError,
-    StreamKind,
+    Address, ConnectError, Connection, Endpoint, Executor, NodeId, RecvStream, SendStream,
+    StreamError, StreamKind,
 };
 use octopii_vfs::{FileHandle, LockGuard, Vfs, VfsLayer};
 use tokio::sync::Semaphore;
@@ -21,12 +22,15 @@ use crate::protocol::abort::AbortFlag;
 use crate::recent_addresses::RecentAddresses;
 use crate::reconnect::Reconnect;
 use crate::tracker::TransferTracker;
+use crate::turn::PeerTurns;
+use crate::weak_map::WeakMap;
+use crate::{TransferError, TransferPlan};
 
 /// Options of [`Transfer::start`](crate::Transfer::start).
 #[derive(Debug, Clone)]
 pub struct TransferOptions {
-    /// Maximum number of chunks and directories that peers can push at once. Further senders wait.
-    /// Default: 32.
+    /// Maximum number of chunks and directories that peers can push at once. Further senders wait,
+    /// and take turns in the order of their arrival. Default: 32.
     ///
     /// A transfer counts until its policy has returned, even if its sender already has an
     /// acknowledgement. The node's own fetches have the same limit for themselves, and so have
@@ -136,6 +140,9 @@ pub(crate) struct SharedServiceState {
     pub(crate) stragglers: Arc<RecentAddresses<Instant>>,
     /// One permit for each MiB of [`SEARCH_MEMORY`].
     pub(crate) search_memory: Arc<Semaphore>,
+    pub(crate) turns: Arc<WeakMap<Address, PeerTurns>>,
+    /// Number of sources that have had a file of checkpoints.
+    pub(crate) checkpoint_files: Arc<AtomicUsize>,
     pub(crate) abort: AbortFlag,
     /// Set if the connections to the peers have carriers.
     pub(crate) reconnect: Arc<OnceLock<Arc<dyn Reconnect>>>,
@@ -163,6 +170,8 @@ impl SharedServiceState {
             behind_full_uplink: Arc::default(),
             stragglers: Arc::default(),
             search_memory: Arc::new(Semaphore::new(SEARCH_MEMORY)),
+            turns: Arc::default(),
+            checkpoint_files: Arc::default(),
             abort: AbortFlag::default(),
             reconnect: Arc::default(),
             machine_marks: Arc::default(),
@@ -188,7 +197,26 @@ impl SharedServiceState {
 
     fn for_class(&self, class: WorkClass, executor: Executor) -> Self {
         let search_memory = Arc::new(Semaphore::new(SEARCH_MEMORY));
-        Self { class, executor, search_memory, ..self.clone() }
+        Self { class, executor, search_memory, turns: Arc::default(), ..self.clone() }
+    }
+
+    /// Returns the turns of this class at a peer.
+    pub(crate) fn turns_at(&self, peer: &PeerAddress) -> Arc<PeerTurns> {
+        self.turns.get(peer.given().clone(), PeerTurns::new)
+    }
+
+    /// Calls [`PeerAddress::resolve`]. The transfers that wait for their turn share its failure.
+    pub(crate) async fn resolve(
+        &self,
+        peer: &PeerAddress,
+        plan: &TransferPlan,
+        started: Instant,
+    ) -> Result<SocketAddr, TransferError> {
+        let resolved = peer.resolve(&self.endpoint, plan, started).await;
+        if let Err(error @ TransferError::Connect(_)) = &resolved {
+            self.turns_at(peer).record_unreachable(error);
+        }
+        resolved
     }
 
     /// Opens a stream for a transfer of this class.

@@ -83,6 +83,12 @@ pub(crate) fn count_refusal(monitor: &Monitor, refusal: &Refusal) {
     }
 }
 
+/// Counts an offer that has to wait for a slot or for memory.
+pub(crate) fn count_wait(monitor: &Monitor) {
+    let [busy, ..] = LIMITS;
+    monitor.hit(busy);
+}
+
 /// The transfers of a service.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TransferTracker(Arc<Mutex<TrackerState>>);

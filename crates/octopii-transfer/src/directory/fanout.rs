@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use self::group::PeerGroup;
 use super::sender::send;
@@ -33,6 +34,7 @@ pub(crate) async fn send_to_all(
     mut plan: TransferPlan,
 ) -> Vec<Result<TreeReport, TransferError>> {
     let dir = Arc::new(dir);
+    let started = *plan.started.get_or_insert_with(Instant::now);
     // A chain sends the same offer to all receivers, and the offer contains the id of the transfer.
     let id = TransferId::random();
     let mut group = PeerGroup::new(Arc::clone(&shared), id);
@@ -65,12 +67,14 @@ pub(crate) async fn send_to_all(
         let places = Arc::clone(&places);
         let handle = shared.executor.handle().clone();
         let sending = async move {
+            let had_place = place.is_some();
             let _place = match place {
                 Some(place) => Some(place),
                 // Fails only if the semaphore is closed, which never happens.
                 None => places.acquire_owned().await.ok(),
             };
-            let result = Box::pin(send(shared, &addr, dir, plan.clone(), link)).await;
+            let since = if had_place { started } else { Instant::now() };
+            let result = Box::pin(send(shared, &addr, dir, plan.clone(), link, since)).await;
             plan.report_result(addr.given(), || result.clone().map(Receipt::from));
             (peer, result)
         };

@@ -176,6 +176,15 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
                     .contains(char::is_control)
             );
         }
+        Tag::Queued => {
+            if let Ok(queued) = protocol::decode_queued(body) {
+                let encoded = protocol::queued(queued);
+                assert_eq!(
+                    protocol::decode_queued(&encoded[encoded.len() - 8..]).ok(),
+                    Some(queued)
+                );
+            }
+        }
         Tag::Alive => {
             if let Ok(works) = protocol::decode_alive(body) {
                 assert_eq!(&protocol::alive(works)[..], message);

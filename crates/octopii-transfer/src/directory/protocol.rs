@@ -48,6 +48,7 @@ pub(crate) use crate::protocol::decode_refusal;
 use crate::protocol::framing::{
     self, BodyReader, MAX_MESSAGE, Malformed, WireField, decode, fields, flags, messages, put,
 };
+use crate::protocol::queued::Queued;
 use crate::protocol::sentences::{decode_entry_error, encode_entry_error};
 pub(crate) use crate::warnings::MAX_WARNINGS;
 use crate::{Digest, EntryError, Exclude, FailureReason, Refusal, TransferId};
@@ -121,6 +122,7 @@ messages! {
         Advice = 25: 1..=MAX_MESSAGE,
         Digests = 26: 2..=2 + RECORDS * (8 + 32),
         Source = 27: SOURCE_LEN..=SOURCE_LEN,
+        Queued = 28: 8..=8,
     }
 }
 
@@ -337,6 +339,10 @@ pub(crate) fn exclude(patterns: &Exclude) -> Bytes {
 }
 
 /// Encodes an alive message. `works` is whether this side has worked since the last one.
+pub(crate) fn queued(queued: Queued) -> Bytes {
+    encode(Tag::Queued, &[&queued.encode()])
+}
+
 pub(crate) fn alive(works: bool) -> Bytes {
     encode(Tag::Alive, &[&u8::from(works)])
 }
@@ -496,6 +502,10 @@ pub(crate) fn decode_exclude(body: &[u8]) -> Result<Exclude, Malformed> {
     let text = std::str::from_utf8(body).map_err(|_| Malformed("patterns are not UTF-8"))?;
     patterns.add(text);
     if patterns.is_valid() { Ok(patterns) } else { Err(Malformed("a pattern is invalid")) }
+}
+
+pub(crate) fn decode_queued(body: &[u8]) -> Result<Queued, Malformed> {
+    Queued::decode(decode(body, BodyReader::u64)?).ok_or(Malformed("a queued message is invalid"))
 }
 
 pub(crate) fn decode_alive(body: &[u8]) -> Result<bool, Malformed> {

@@ -19,7 +19,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use octopii_transport::StreamKind;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -35,10 +34,11 @@ use crate::directory::report::ChangedWhileSent;
 use crate::peer_address::PeerAddress;
 use crate::plan::progress::ProgressMeter;
 use crate::protocol::transfer_activity::TransferActivity;
+use crate::sender::descriptor_wait::wait_for_descriptor;
 use crate::sender::session::retry::{Retry, is_busy, within};
-use crate::sender::session::turn::SlotWait;
 use crate::shared::SharedServiceState;
 use crate::tracker::{TrackedTransfer, TransferDescription};
+use crate::turn::{PeerTurns, SlotWait, patience};
 use crate::{
     Digest, FailureCode, SourceError, TransferError, TransferId, TransferPlan, TreeReport,
 };
@@ -47,6 +47,7 @@ use crate::{
 struct TreeSender {
     shared: Arc<SharedServiceState>,
     addr: SocketAddr,
+    turns: Arc<PeerTurns>,
     /// Set if other peers receive the same directory.
     group: Option<GroupLink>,
     /// All attempts have the same id. The receiver thus replaces an earlier attempt, even if it has
@@ -75,15 +76,16 @@ struct TreeSender {
 }
 
 /// Sends a directory to `peer`, and waits until all entries have an outcome. Runs on the executor
-/// of the service.
+/// of the service. The wait for a busy receiver counts from `since`.
 pub(crate) async fn send(
     shared: Arc<SharedServiceState>,
     peer: &PeerAddress,
     source: Arc<SourceDir>,
     plan: TransferPlan,
     group: Option<GroupLink>,
+    since: Instant,
 ) -> Result<TreeReport, TransferError> {
-    let started = Instant::now();
+    let started = plan.start_time();
     let plan = Arc::new(plan);
     if plan.name.as_ref().is_some_and(|name| name.is_empty() || name.len() > MAX_NAME) {
         return Err(TransferError::InvalidOptions(
@@ -91,7 +93,7 @@ pub(crate) async fn send(
         ));
     }
     plan.check_exclude().and_then(|()| plan.check())?;
-    let addr = peer.resolve(&shared.endpoint, &plan, started).await?;
+    let addr = shared.resolve(peer, &plan, started).await?;
     let service = Arc::clone(&shared);
     let dir = Arc::clone(&source);
     let named = Arc::clone(&plan);
@@ -103,6 +105,7 @@ pub(crate) async fn send(
         TransferDescription { is_incoming: false, peer: addr, purpose: &plan.purpose, name };
     let mut sender = TreeSender {
         tracked: shared.tracker.begin_directory(&description, id),
+        turns: shared.turns_at(peer),
         shared,
         addr,
         group,
@@ -124,19 +127,26 @@ pub(crate) async fn send(
     if plan.dry_run {
         sender.tracked.discard();
     }
-    let result = Box::pin(within(&plan, started, sender.run_with_retries(started))).await;
+    let result = Box::pin(within(&plan, started, sender.run_with_retries(started, since))).await;
+    if let Ok(Err(error)) = &result {
+        sender.turns.record_final(error);
+    }
     result.map_err(|after| TransferError::Timeout { after, bytes: sender.settled.into_inner() })?
 }
 
 impl TreeSender {
     /// Retries until all entries have an outcome, or until a retry is useless or not allowed. Each
     /// attempt finds the files of earlier attempts unchanged.
-    async fn run_with_retries(&mut self, started: Instant) -> Result<TreeReport, TransferError> {
+    async fn run_with_retries(
+        &mut self,
+        started: Instant,
+        mut since: Instant,
+    ) -> Result<TreeReport, TransferError> {
         let mut retry = Retry::for_peer(&self.shared, self.plan.retries);
         let mut earlier = PreviousAttempts::default();
         let dry_run = self.plan.dry_run;
         loop {
-            let outcome = self.run_in_turn().await.inspect(|_| self.report_progress());
+            let outcome = self.run_in_turn(since).await.inspect(|_| self.report_progress());
             let mut outcome_log =
                 std::mem::replace(self.state.get_mut(), TreeSenderState::new(&self.plan))
                     .outcome_log;
@@ -154,6 +164,7 @@ impl TreeSender {
                 }
                 Err(error) => error,
             };
+            self.turns.record(&error);
             let has_changed = outcome_log.counts.stored + outcome_log.counts.removed > 0
                 || self.large.has_advanced();
             retry.record(*self.connected.get_mut(), has_changed && !dry_run);
@@ -171,19 +182,25 @@ impl TreeSender {
             self.large = Arc::default();
             self.meter = ProgressMeter::default();
             sleep(pause).await;
+            since = Instant::now();
         }
     }
 
     /// Makes one attempt. It offers the directory until the receiver has a free slot.
-    async fn run_in_turn(&mut self) -> Result<(PathBuf, Digest), TransferError> {
-        let mut slot = SlotWait::new(StreamKind::Tree, &self.plan);
+    async fn run_in_turn(&mut self, since: Instant) -> Result<(PathBuf, Digest), TransferError> {
+        let turns = Arc::clone(&self.turns);
+        let slot = SlotWait { peer: &turns, patience: patience(&self.plan), since };
         loop {
             self.spares_copy = self.must_spare_copy().await;
-            let source = Arc::clone(&self.source);
-            let plan = Arc::clone(&self.plan);
-            let walk = self.shared.executor.blocking(move || source.walk(&plan)).await?;
+            let executor = &self.shared.executor;
+            let begin_walk = || {
+                let source = Arc::clone(&self.source);
+                let plan = Arc::clone(&self.plan);
+                executor.blocking(move || Ok(source.walk(&plan)?))
+            };
+            let walk = wait_for_descriptor(executor, &self.plan, begin_walk).await?;
             let connection = self.shared.connect(self.addr, self.plan.node_id).await?;
-            let error = match self.run(&connection, walk).await {
+            let error = match self.run(&connection, walk, &slot).await {
                 Ok(received) => return Ok(received),
                 Err(TransferError::PeerFailed { refusal, .. })
                     if self.spares_copy && refusal.code == FailureCode::TooLarge =>
@@ -197,9 +214,10 @@ impl TreeSender {
                 &error,
                 TransferError::Refused { refusal, .. } if refusal.cause.is_at_limit
             );
-            if !lacks_slot || !slot.next_turn(&self.shared, &connection, &error).await {
+            if !lacks_slot {
                 return Err(error);
             }
+            slot.pause_after(error, &self.shared.executor).await?;
             self.activity = Arc::default();
         }
     }

@@ -28,6 +28,9 @@ const REVIEW: Duration = Duration::from_millis(500);
 const JOIN_STEPS: u32 = 50;
 const JOIN_STEP: Duration = Duration::from_millis(20);
 
+/// The index of a receiver, and its outcome. Boxed, because a channel allocates room for 32 values.
+pub(crate) type PeerOutcome = (usize, Box<SendOutcome>);
+
 /// One of several receivers.
 #[derive(Debug, Clone)]
 pub(crate) struct Recipient {
@@ -53,9 +56,9 @@ pub(crate) async fn distribute(
     source: SendSource,
     peers: Vec<Recipient>,
     mut plan: TransferPlan,
-    outcomes: mpsc::Sender<(usize, SendOutcome)>,
+    outcomes: mpsc::Sender<PeerOutcome>,
 ) {
-    let started = Instant::now();
+    let started = plan.start_time();
     // The receivers of a chain share one reader.
     plan.hash_cache = HashCache::default();
     let opened = if plan.node_id.is_some() {
@@ -69,16 +72,16 @@ pub(crate) async fn distribute(
         Ok(stored) => stored,
         Err(error) => {
             for i in 0..peers.len() {
+                let failed = SendOutcome::failed(error.clone(), started.elapsed());
                 // An error means that the caller has dropped the receiving half.
-                let _ =
-                    outcomes.send((i, SendOutcome::failed(error.clone(), started.elapsed()))).await;
+                let _ = outcomes.send((i, Box::new(failed))).await;
             }
             return;
         }
     };
     let size = stored.source.size();
     let addrs = peers.iter().map(|peer| peer.addr.clone()).collect();
-    let context = Arc::new(DistributionContext::new(&shared, stored, addrs, started));
+    let context = Arc::new(DistributionContext::new(&shared, stored, addrs, Instant::now()));
     for (i, peer) in context.peers.iter().enumerate() {
         // The failure can have passed. For a much larger chunk, another try costs little.
         if shared.direct_peers.get(&peer.addr).is_some_and(|failed_size| size / 4 <= failed_size) {
@@ -125,8 +128,8 @@ pub(crate) async fn distribute(
             }
             let mut content = RelayedContent::new(Arc::clone(&context), i);
             let running = Box::pin(async {
-                let addr = peer.addr.resolve(&service.endpoint, &own, started).await?;
-                let session = SendSession::new(service, addr, own, Some(size), started);
+                let addr = service.resolve(&peer.addr, &own, started).await?;
+                let session = SendSession::new(service, &peer.addr, addr, own, Some(size), started);
                 Ok(session.run(&mut content).await)
             });
             let ended = peer.cancellation.run_until_cancelled(running).await;
@@ -153,7 +156,7 @@ pub(crate) async fn distribute(
         if tasks.is_empty() && context.plan().has_relaying_failed() {
             context.peers.iter().for_each(|peer| shared.direct_peers.insert(&peer.addr, size));
         }
-        let _ = outcomes.send((i, outcome)).await;
+        let _ = outcomes.send((i, Box::new(outcome))).await;
     }
 }
 

@@ -43,6 +43,7 @@ pub fn decode_refusal(code: FailureCode, message: String) -> Refusal {
     let is_busy = code == FailureCode::Busy;
     let cause = Cause {
         is_at_limit: is_busy && message.starts_with(AT_LIMIT),
+        lacks_memory: false,
         is_still_storing: is_busy && message.ends_with(STILL_STORING),
         is_refused_by_disk: code == FailureCode::Io && is_refused_by_disk(&message),
         os_error: os_error(&message),

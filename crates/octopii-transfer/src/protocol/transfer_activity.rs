@@ -256,7 +256,7 @@ struct StallDetector {
 pub(crate) struct StallGuard(Arc<StallDetector>);
 
 /// Checks per idle time. A stall is detected at most one step late.
-const STEPS: u32 = 4;
+const STEPS: u32 = 16;
 
 impl StallDetector {
     /// Counts a step.
@@ -279,8 +279,8 @@ impl StallDetector {
         self.busy.load(Ordering::Relaxed) > 0
     }
 
-    /// Waits until no step was counted for `idle`. Wakes up four times per `idle`, which is cheaper
-    /// than a timer for each read.
+    /// Waits until no step was counted for `idle`. Wakes up [`STEPS`] times per `idle`, which is
+    /// cheaper than a timer for each read.
     async fn stalled(&self, idle: Duration) {
         let mut quiet = 0;
         let mut seen = self.count();

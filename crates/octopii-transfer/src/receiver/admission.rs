@@ -1,13 +1,15 @@
-//! Admission of offers: checks the permissions and the limits, and waits for disk space.
+//! Admission of offers: checks the permissions, and waits for a slot, memory and disk space.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transport::internal::Backoff;
-use octopii_transport::{Connection, Right};
-use tokio::time::{sleep, timeout};
+use octopii_transport::{Connection, NodeId, Right};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::protocol::queued::Queued;
 use crate::protocol::{Acceptance, OfferBody};
 use crate::receiver::delivery::{ChunkHandler, for_resumed_chunk};
 use crate::receiver::openings::OpeningPermit;
@@ -21,7 +23,7 @@ use crate::receiver::state::{
     InstalledPolicy, ReceiverState, Receivers, TransferSlot, receiver_for,
 };
 use crate::receiver::status::status_registry::StatusRegistration;
-use crate::tracker::{TrackedTransfer, TransferDescription};
+use crate::tracker::{TrackedTransfer, TransferDescription, count_wait};
 use crate::warnings::Warnings;
 use crate::{Digest, FailureCode, Offer, ReceivePolicy, Refusal, decode_name};
 
@@ -57,6 +59,31 @@ pub(crate) struct ReceiveSession {
     pub(crate) tracked: Arc<TrackedTransfer>,
 }
 
+/// Where an offer waits for its decision.
+pub(crate) struct OfferPlace(Mutex<Place>);
+
+enum Place {
+    Opening { _permit: OpeningPermit },
+    Queue { receiver: Arc<ReceiverState>, lacks_memory: bool },
+    Slot,
+}
+
+impl OfferPlace {
+    pub(crate) fn new(permit: OpeningPermit) -> Self {
+        Self(Mutex::new(Place::Opening { _permit: permit }))
+    }
+
+    /// Returns the report for the sender, if the offer waits in a queue.
+    pub(crate) fn queued(&self, sender: NodeId) -> Option<Queued> {
+        let Place::Queue { receiver, lacks_memory } = &*self.0.lock() else { return None };
+        Some(receiver.queued(sender, *lacks_memory))
+    }
+
+    fn set(&self, place: Place) {
+        *self.0.lock() = place;
+    }
+}
+
 /// Decides about an offer and opens its destination. On a full disk, a file of a directory waits
 /// until the files beside it have replaced their older versions. Abandoned partial files are swept
 /// before a file is refused.
@@ -64,7 +91,7 @@ pub(crate) async fn accept(
     receivers: &Receivers,
     body: &OfferBody,
     connection: &Connection,
-    permit: OpeningPermit,
+    place: &OfferPlace,
 ) -> Result<AcceptedChunk, Refusal> {
     let offer = Arc::new(Offer {
         id: body.id,
@@ -77,7 +104,7 @@ pub(crate) async fn accept(
     });
 
     let shared = receiver_for(receivers, &offer);
-    let accepted = admit(shared, body, &offer, connection, permit).await;
+    let accepted = admit(shared, body, &offer, connection, place).await;
     if let (Err(refusal), Ok(installed)) = (&accepted, shared.policy(&offer.purpose)) {
         notify(|| installed.policy.refused(&offer, refusal));
     }
@@ -89,27 +116,20 @@ async fn admit(
     body: &OfferBody,
     offer: &Arc<Offer>,
     connection: &Connection,
-    permit: OpeningPermit,
+    place: &OfferPlace,
 ) -> Result<AcceptedChunk, Refusal> {
     // This check precedes the claim, which ends another transfer of the same content.
     check_right_to_send(shared, offer, connection).await?;
 
     let may_free_space =
         || shared.parents(offer).is_some_and(|parents| parents.may_free_space(offer));
-    let mut permit = Some(permit);
     let mut attempts = 0;
     let mut has_swept = false;
     loop {
         // The space can become free between the refusal and the second question.
         let mut could_free_space = may_free_space();
-        let accepting = try_accept(
-            shared,
-            body,
-            connection,
-            Arc::clone(offer),
-            permit.take(),
-            &mut could_free_space,
-        );
+        let accepting =
+            accept_in_turn(shared, body, connection, offer, place, &mut could_free_space);
         let disk_full = match accepting.await {
             Err(refusal) if refusal.code == FailureCode::StorageFull => refusal,
             decided => return decided,
@@ -165,13 +185,57 @@ async fn sweep_for_space(shared: &Arc<ReceiverState>, offer: &Arc<Offer>, body: 
     shared.executor.blocking(sweeping).await;
 }
 
-/// Sets `could_free_space` if another running file has a claim to the disk space.
+/// Repeats [`try_accept`] when the offer has its turn for a slot or for memory. Refuses the offer
+/// after the idle timeout, so that every sender can decide whether to wait longer.
+async fn accept_in_turn(
+    shared: &Arc<ReceiverState>,
+    body: &OfferBody,
+    connection: &Connection,
+    offer: &Arc<Offer>,
+    place: &OfferPlace,
+    could_free_space: &mut bool,
+) -> Result<AcceptedChunk, Refusal> {
+    let sender = offer.peer.node_id;
+    let until = shared.executor.deadline(shared.options.idle_timeout);
+    let mut slot = None;
+    let mut memory_turn = None;
+    loop {
+        let memory_freed = shared.resources.memory.freed.notified();
+        let offered = Arc::clone(offer);
+        let accepting =
+            try_accept(shared, body, connection, offered, slot.take(), place, could_free_space);
+        let busy = match accepting.await {
+            Err(refusal) if refusal.cause.is_at_limit || refusal.cause.lacks_memory => refusal,
+            decided => return decided,
+        };
+        // The sender of a directory limits its chunks itself.
+        if shared.parents(offer).is_some() || Instant::now() >= until {
+            return Err(busy);
+        }
+
+        // An offer waits for memory without a slot, which a file can use meanwhile.
+        let lacks_memory = busy.cause.lacks_memory;
+        place.set(Place::Queue { receiver: Arc::clone(shared), lacks_memory });
+        if !lacks_memory {
+            slot = Some(shared.wait_for_slot(sender, until).await?);
+        } else if memory_turn.is_none() {
+            count_wait(shared.endpoint.monitor());
+            memory_turn = Some(shared.memory_queue.take(sender, until).await?.ok_or(busy)?);
+        } else {
+            timeout_at(until, memory_freed).await.map_err(|_| busy)?;
+        }
+    }
+}
+
+/// Takes a free slot, unless the offer has one. Sets `could_free_space` if another running file has
+/// a claim to the disk space.
 async fn try_accept(
     shared: &Arc<ReceiverState>,
     body: &OfferBody,
     connection: &Connection,
     offer: Arc<Offer>,
-    permit: Option<OpeningPermit>,
+    slot: Option<TransferSlot>,
+    place: &OfferPlace,
     could_free_space: &mut bool,
 ) -> Result<AcceptedChunk, Refusal> {
     let InstalledPolicy { policy, handler, .. } = shared.policy(&offer.purpose)?;
@@ -198,8 +262,8 @@ async fn try_accept(
     let earlier_attempt = shared.registry.until_inactive(offer.peer.node_id, offer.id);
     timeout(HANDOVER, earlier_attempt).await.map_err(|_| duplicate_id())?;
 
-    let slot = shared.take_slot(&offer)?;
-    drop(permit);
+    let slot = slot.map_or_else(|| shared.take_slot(&offer), Ok)?;
+    place.set(Place::Slot);
     let shared = shared.holding(&slot);
     let Some(registration) = shared.registry.register(offer.peer.node_id, offer.id) else {
         return Err(duplicate_id());

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use octopii_transport::NodeId;
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use crate::{FailureCode, Refusal};
@@ -24,7 +23,7 @@ pub(crate) struct EarlyAcks {
 
 struct AcknowledgedChunk {
     sender: NodeId,
-    slot: Weak<OwnedSemaphorePermit>,
+    slot: Weak<dyn Send + Sync>,
     acknowledged: Instant,
 }
 
@@ -33,7 +32,7 @@ impl EarlyAcks {
         Self { chunks: Mutex::default(), stuck_after: idle_timeout.saturating_mul(STUCK_AFTER) }
     }
 
-    pub(crate) fn record(&self, sender: NodeId, slot: &Arc<OwnedSemaphorePermit>) {
+    pub(crate) fn record(&self, sender: NodeId, slot: &Arc<impl Send + Sync + 'static>) {
         let slot = Arc::downgrade(slot);
         let mut chunks = self.chunks.lock();
         chunks.retain(|chunk| self.is_running(chunk));
@@ -42,11 +41,15 @@ impl EarlyAcks {
 
     /// Adds to the refusal of a busy receiver that such a chunk of `sender` is running.
     pub(crate) fn explain(&self, sender: NodeId, mut refusal: Refusal) -> Refusal {
-        let is_own = |chunk: &AcknowledgedChunk| chunk.sender == sender && self.is_running(chunk);
-        if refusal.code == FailureCode::Busy && self.chunks.lock().iter().any(is_own) {
+        if refusal.code == FailureCode::Busy && self.is_storing(sender) {
             refusal.cause.is_still_storing = true;
         }
         refusal
+    }
+
+    /// Returns whether such a chunk of `sender` is running.
+    pub(crate) fn is_storing(&self, sender: NodeId) -> bool {
+        self.chunks.lock().iter().any(|chunk| chunk.sender == sender && self.is_running(chunk))
     }
 
     fn is_running(&self, chunk: &AcknowledgedChunk) -> bool {
@@ -56,14 +59,12 @@ impl EarlyAcks {
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::Semaphore;
-
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn no_sender_waits_for_a_chunk_that_is_stuck() {
         let acks = EarlyAcks::new(Duration::from_secs(30));
-        let slot = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
+        let slot = Arc::new(());
         acks.record(1, &slot);
         let waits = |sender| {
             acks.explain(sender, Refusal::new(FailureCode::Busy, "")).cause.is_still_storing

@@ -18,10 +18,11 @@ use tokio::time::{sleep, timeout};
 
 use self::receiving::{BlockReceiver, end_dry_run, wait_for_confirmation};
 use crate::older_peer::OLDER_SENDER;
+use crate::protocol::queued::Queued;
 use crate::protocol::relay::FetchMessage;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::{self, AckLevel, Acknowledgement, OfferBody, Tag};
-use crate::receiver::admission::{AcceptedChunk, ReceiveSession, accept};
+use crate::receiver::admission::{AcceptedChunk, OfferPlace, ReceiveSession, accept};
 use crate::receiver::delivery::{deliver, pass_to_policy};
 use crate::receiver::openings::OpeningPermit;
 use crate::receiver::policy::{notify, panicked};
@@ -38,7 +39,7 @@ use crate::{Digest, FailureCode, Location, Refusal, TransferError, TransferId, e
 
 /// Interval of progress messages before an offer is accepted. Their acknowledgements show another
 /// transfer of the same content that this sender is alive.
-const DECISION_PERIOD: Duration = Duration::from_millis(200);
+pub(crate) const DECISION_PERIOD: Duration = Duration::from_millis(200);
 
 /// Maximum time for which other receivers can fetch a finished chunk.
 const RETAIN: Duration = Duration::from_secs(600);
@@ -101,8 +102,8 @@ pub(crate) async fn serve(receivers: Arc<Receivers>, incoming: Incoming, permit:
     }
 }
 
-/// Decides about an offer. Reports progress in the meantime, because the policy can take long, and
-/// so can the search for an existing file with the content.
+/// Decides about an offer. Reports progress in the meantime, because the offer can wait in a
+/// queue. The policy can take long too, and so can the search for an existing file.
 async fn decide(
     receivers: &Receivers,
     body: &OfferBody,
@@ -110,14 +111,16 @@ async fn decide(
     send: &mut SendStream,
     permit: OpeningPermit,
 ) -> Result<AcceptedChunk, Refusal> {
-    let deciding = AssertUnwindSafe(accept(receivers, body, connection, permit)).catch_unwind();
+    let place = OfferPlace::new(permit);
+    let deciding = AssertUnwindSafe(accept(receivers, body, connection, &place)).catch_unwind();
     tokio::pin!(deciding);
     loop {
         tokio::select! {
             biased;
             decided = &mut deciding => return decided.unwrap_or_else(panicked),
             () = sleep(DECISION_PERIOD) => {
-                if send.write_all(&protocol::progress(0)).await.is_err() {
+                let report = place.queued(connection.peer().node_id).map_or(0, Queued::encode);
+                if send.write_all(&protocol::progress(report)).await.is_err() {
                     return Err(Refusal::new(FailureCode::Cancelled, "the sender has disconnected"));
                 }
             }

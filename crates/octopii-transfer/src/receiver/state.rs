@@ -9,11 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_sha256::internal::HashCache;
 use octopii_transport::internal::{PerClass, WorkClass};
-use octopii_transport::{PeerIdentity, PeerRole};
+use octopii_transport::{NodeId, PeerIdentity, PeerRole};
 use parking_lot::RwLock;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use crate::plan::class_of;
+use crate::protocol::queued::Queued;
 use crate::receiver::delivery::ChunkHandler;
 use crate::receiver::early_acks::EarlyAcks;
 use crate::receiver::partial::name::PartialName;
@@ -22,6 +24,7 @@ use crate::receiver::partial::shared_syncs::{SyncGroups, SyncMember, SyncStage};
 use crate::receiver::partial::sweep::PartialFileSweeper;
 use crate::receiver::partial::takeover::PartialFileFinder;
 use crate::receiver::relay::store::RelayStore;
+use crate::receiver::slot_queue::SlotQueue;
 use crate::receiver::status::finished::FinishedFile;
 use crate::receiver::status::status_registry::StatusRegistry;
 use crate::receiver::write::existing_file::FailedSyncs;
@@ -29,6 +32,7 @@ use crate::receiver::write::layout::StagedFileLayout;
 use crate::receiver::write::memory_budget::MemoryBudget;
 use crate::receiver::write::storage::StorageResources;
 use crate::shared::SharedServiceState;
+use crate::tracker::count_wait;
 use crate::{FailureCode, Offer, ReceivePolicy, Refusal, TransferOptions};
 
 /// Number of fetches by other receivers that this node serves, per transfer slot. Finished chunks
@@ -40,7 +44,7 @@ const LENT_PER_SLOT: usize = 3;
 const SNAPSHOT_SLOTS: usize = 8;
 
 /// The right to one running transfer. Its blocking work shares it (see [`ReceiverState::holding`]).
-pub(crate) type TransferSlot = Arc<OwnedSemaphorePermit>;
+pub(crate) type TransferSlot = Arc<Box<dyn Send + Sync>>;
 
 /// The state for each class of incoming transfers.
 pub(crate) type Receivers = PerClass<Arc<ReceiverState>>;
@@ -57,7 +61,9 @@ pub(crate) struct ReceiverState {
     pub(crate) failed_syncs: Arc<FailedSyncs>,
     /// Record of finished transfers for the next process, if there is a state directory.
     pub(crate) outcomes: Option<Arc<FinishedFile>>,
-    slots: Arc<Semaphore>,
+    slots: Arc<SlotQueue>,
+    /// Has one slot, for the offer that gets the next free memory.
+    pub(crate) memory_queue: Arc<SlotQueue>,
     pub(crate) sync_groups: Arc<SyncGroups>,
     pub(crate) early_acks: Arc<EarlyAcks>,
     /// Chunks that other receivers can fetch from this node.
@@ -127,6 +133,10 @@ fn slots_of(class: WorkClass, options: &TransferOptions) -> usize {
     }
 }
 
+fn share(slot: impl Send + Sync + 'static) -> TransferSlot {
+    Arc::new(Box::new(slot))
+}
+
 /// Returns the class of an incoming transfer that is no part of another one. Only members can use
 /// the reserve of the cluster.
 pub(crate) fn incoming_class(purpose: &str, sender: &PeerIdentity) -> WorkClass {
@@ -158,7 +168,8 @@ impl ReceiverState {
                 memory: MemoryBudget::new(options.max_memory),
                 ..self.resources.clone()
             },
-            slots: Arc::new(Semaphore::new(slots)),
+            slots: SlotQueue::new(slots),
+            memory_queue: SlotQueue::new(1),
             sync_groups: Arc::default(),
             early_acks: Arc::new(EarlyAcks::new(options.idle_timeout)),
             relay_store: RelayStore::new(slots.saturating_mul(LENT_PER_SLOT)),
@@ -212,7 +223,8 @@ impl ReceiverState {
             claims: Arc::default(),
             failed_syncs: Arc::default(),
             outcomes,
-            slots: Arc::new(Semaphore::new(options.max_incoming)),
+            slots: SlotQueue::new(options.max_incoming),
+            memory_queue: SlotQueue::new(1),
             sync_groups: Arc::default(),
             early_acks: Arc::new(EarlyAcks::new(options.idle_timeout)),
             relay_store: RelayStore::new(options.max_incoming.saturating_mul(LENT_PER_SLOT)),
@@ -253,27 +265,38 @@ impl ReceiverState {
 
     /// Takes a slot for a chunk, or refuses it.
     pub(crate) fn take_slot(&self, offer: &Offer) -> Result<TransferSlot, Refusal> {
-        match self.parents(offer) {
-            Some(parents) => self.take_from(parents.slots(offer)?),
-            None => self.take_own_slot(),
+        let slot = match self.parents(offer) {
+            Some(parents) => parents.slots(offer)?.try_acquire_owned().ok().map(share),
+            None => self.slots.try_take().map(share),
+        };
+        slot.ok_or_else(|| self.queued(offer.peer.node_id, false).to_refusal())
+    }
+
+    /// Waits for the slot of a transfer that is no part of another one. Refuses the transfer at the
+    /// time `until`. Cancel-safe.
+    pub(crate) async fn wait_for_slot(
+        &self,
+        sender: NodeId,
+        until: Instant,
+    ) -> Result<TransferSlot, Refusal> {
+        if let Some(slot) = self.slots.try_take() {
+            return Ok(share(slot));
         }
+        count_wait(self.endpoint.monitor());
+        let slot = self.slots.take(sender, until).await?;
+        slot.map(share).ok_or_else(|| self.queued(sender, false).to_refusal())
     }
 
-    /// Takes a slot for a transfer that is no part of another one, or refuses it.
-    pub(crate) fn take_own_slot(&self) -> Result<TransferSlot, Refusal> {
-        self.take_from(Arc::clone(&self.slots))
+    /// Returns the report for an offer that waits.
+    pub(crate) fn queued(&self, sender: NodeId, lacks_memory: bool) -> Queued {
+        let slots = slots_of(self.class, &self.options).try_into().unwrap_or(u32::MAX);
+        Queued { slots, lacks_memory, is_still_storing: self.early_acks.is_storing(sender) }
     }
 
-    fn take_from(&self, slots: Arc<Semaphore>) -> Result<TransferSlot, Refusal> {
-        slots.try_acquire_owned().map(Arc::new).map_err(|_| {
-            let limit = slots_of(self.class, &self.options);
-            let message = format!(
-                "the receiver is at its limit of {limit} concurrent transfers; try again later"
-            );
-            let mut refusal = Refusal::new(FailureCode::Busy, message);
-            refusal.cause.is_at_limit = true;
-            refusal
-        })
+    /// Refuses the offers that wait, and all that would have to.
+    pub(crate) fn close_queues(&self) {
+        self.slots.close();
+        self.memory_queue.close();
     }
 
     /// Lets a transfer share its syncs with the others of its sender. Returns `None` in a

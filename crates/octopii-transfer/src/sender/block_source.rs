@@ -32,6 +32,7 @@ use crate::sender::checkpoints::{Checkpoints, content_key};
 use crate::sender::content::{
     ContentFuture, FeedItem, MessageFeed, OutgoingContent, SizeAndDigest,
 };
+use crate::sender::descriptor_wait::wait_for_descriptor;
 use crate::sender::difference::{DifferenceEncoder, SearchMemoryClaim};
 use crate::sender::encoding::Block;
 use crate::sender::source::{DirFile, OpenSource};
@@ -115,8 +116,10 @@ impl StoredSource {
     ) -> Result<Self, TransferError> {
         plan.name = plan.name.take().or_else(|| source.file_name());
         plan.check()?;
+        let plan = &*plan;
+        let open_now = || Self::open_now(shared, source.clone(), plan);
         for _ in 1..LOOKS {
-            let opened = Self::open_now(shared, source.clone(), plan).await?;
+            let opened = wait_for_descriptor(&shared.executor, plan, open_now).await?;
             // A program that has just truncated the file is about to write it, which would pass for
             // growth.
             let is_truncated = opened.source.file().is_some_and(|(_, it)| {
@@ -127,7 +130,7 @@ impl StoredSource {
             }
             shared.executor.sleep(QUIET).await;
         }
-        Self::open_now(shared, source, plan).await
+        wait_for_descriptor(&shared.executor, plan, open_now).await
     }
 
     async fn open_now(
@@ -166,7 +169,9 @@ impl StoredSource {
                 digest,
             })
         };
-        blocking_unless(is_brief, &shared.executor, opening).await
+        let opened: Result<Self, TransferError> =
+            blocking_unless(is_brief, &shared.executor, opening).await;
+        opened.inspect(|stored| stored.checkpoints.limit_files(shared))
     }
 
     /// Adds the holes, the attributes, and the resume key for this receiver, to an offer.

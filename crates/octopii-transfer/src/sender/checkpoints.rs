@@ -9,6 +9,8 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
@@ -20,6 +22,7 @@ use parking_lot::Mutex;
 use crate::Digest;
 use crate::digest::checksum;
 use crate::protocol::{CHECKPOINT, ResumeKey};
+use crate::shared::SharedServiceState;
 
 const MAGIC: &[u8; 8] = b"OCTOSND1";
 const CHECKSUM: usize = 8;
@@ -32,6 +35,9 @@ const SUFFIX: &str = ".sending";
 /// Maximum number of checkpoint files. Their age does not count, because a receiver continues a
 /// partial file of any age.
 const MAX_FILES: usize = 1024;
+
+/// The limit is applied at the first source with a file, and then after this number of them.
+const TIDY_EVERY: usize = 64;
 
 /// Resume secret and hash states of one version of a source.
 #[derive(Debug)]
@@ -79,6 +85,26 @@ impl Checkpoints {
                 );
                 Self::in_memory()
             })
+    }
+
+    /// Counts the file of these checkpoints. From time to time, removes the oldest files in the
+    /// background.
+    pub(crate) fn limit_files(&self, shared: &SharedServiceState) {
+        let (Some(_), Some(dir)) = (&self.file, shared.options.state_dir.clone()) else { return };
+        if !shared.checkpoint_files.fetch_add(1, Ordering::Relaxed).is_multiple_of(TIDY_EVERY) {
+            return;
+        }
+
+        let vfs = Arc::clone(&shared.vfs);
+        let executor = shared.executor.clone();
+        shared.executor.spawn(async move {
+            if let Err(e) = executor.blocking(move || tidy(&*vfs, &dir, SystemTime::now())).await {
+                tracing::warn!(
+                    target: "octopii::state",
+                    "cannot clean up the state of earlier transfers: {e}"
+                );
+            }
+        });
     }
 
     /// Deletes the checkpoints, and returns new ones with another secret. Blocks the thread.
@@ -171,7 +197,7 @@ fn derive_key(parts: &[&[u8]]) -> ResumeKey {
 
 /// Removes the oldest files beyond [`MAX_FILES`]. Returns the number of removed files. Blocks the
 /// thread.
-pub(crate) fn tidy(vfs: &dyn Vfs, dir: &Path, now: SystemTime) -> io::Result<usize> {
+fn tidy(vfs: &dyn Vfs, dir: &Path, now: SystemTime) -> io::Result<usize> {
     let entries = match vfs.read_dir(dir) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(0),
         other => other?,
@@ -182,7 +208,11 @@ pub(crate) fn tidy(vfs: &dyn Vfs, dir: &Path, now: SystemTime) -> io::Result<usi
             continue;
         }
         let path = dir.join(&entry.name);
-        let modified = vfs.open(&path, OpenMode::Read)?.modified()?.unwrap_or(now);
+        let modified = match vfs.open(&path, OpenMode::Read) {
+            // A transfer is replacing the file.
+            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
+            file => file?.modified()?.unwrap_or(now),
+        };
         files.push((now.duration_since(modified).unwrap_or_default(), path));
     }
     files.sort();

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use octopii_transport::{Executor, NodeId};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use crate::peer_address::PeerAddress;
 use crate::protocol::{Acceptance, OfferBody, RepairSpan};
@@ -27,11 +26,11 @@ pub(crate) async fn would_send(
     // With a resume key, the cancellation would remove the partial file of an earlier transfer.
     let mut plan = TransferPlan { resume: false, retries: 0, on_progress: None, id: None, ..plan };
     let stored = StoredSource::open(&shared, source, &mut plan).await?;
-    let started = Instant::now();
-    let addr = peer.resolve(&shared.endpoint, &plan, started).await?;
+    let started = plan.start_time();
+    let addr = shared.resolve(&peer, &plan, started).await?;
     let size = Some(stored.source.size());
     let mut content = DryRunContent { executor: shared.executor.clone(), stored, is_needed: None };
-    let session = SendSession::new(shared, addr, plan, size, started);
+    let session = SendSession::new(shared, &peer, addr, plan, size, started);
     session.tracked.discard();
     let (outcome, _) = session.run(&mut content).await;
     content.is_needed.ok_or_else(|| outcome.result.err().unwrap_or(TransferError::Cancelled))

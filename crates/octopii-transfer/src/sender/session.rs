@@ -9,7 +9,6 @@ pub(crate) mod in_transit;
 pub(crate) mod rate_limit;
 pub(crate) mod retry;
 pub(crate) mod status_query;
-pub(crate) mod turn;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -23,16 +22,17 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::older_peer::explain_unparsed;
+use crate::peer_address::PeerAddress;
 use crate::plan::progress::{Phase, Progress, ProgressMeter};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{Acknowledgement, TransferStatus};
 use crate::sender::content::{OutgoingContent, SizeAndDigest};
 use crate::sender::session::retry::{Retry, is_busy, within};
 use crate::sender::session::status_query::{final_status, is_outcome_uncertain};
-use crate::sender::session::turn::SlotWait;
 use crate::sender::{HeadStart, SendOutcome};
 use crate::shared::SharedServiceState;
 use crate::tracker::{TrackedTransfer, TransferDescription};
+use crate::turn::{PeerTurns, SlotWait, patience};
 use crate::{FailureCode, Receipt, TransferError, TransferId, TransferPlan, decode_name};
 
 /// Maximum number of partial files with other content that a session rejects.
@@ -57,6 +57,7 @@ impl OpenStream {
 pub(crate) struct SendSession {
     shared: Arc<SharedServiceState>,
     addr: SocketAddr,
+    turns: Arc<PeerTurns>,
     plan: TransferPlan,
     size: Option<u64>,
     started: Instant,
@@ -93,14 +94,17 @@ struct SendAttempt {
     is_resumed: bool,
     /// Whether the offer has a flag about the file that the chunk would replace.
     has_replacement_flag: bool,
+    /// Time of the receiver's latest message since it has accepted the offer.
+    heard: Option<Instant>,
     head_start: HeadStart,
 }
 
 impl SendSession {
-    /// Creates a session for content of this size, or of unknown size. The time limit counts from
-    /// `started`.
+    /// Creates a session for content of this size, or of unknown size. `peer` has led to `addr`.
+    /// The time limit counts from `started`.
     pub(crate) fn new(
         shared: Arc<SharedServiceState>,
+        peer: &PeerAddress,
         addr: SocketAddr,
         plan: TransferPlan,
         size: Option<u64>,
@@ -112,6 +116,7 @@ impl SendSession {
             TransferDescription { is_incoming: false, peer: addr, purpose: &plan.purpose, name };
         Self {
             tracked: shared.tracker.begin_chunk(&description, size, &plan.meta),
+            turns: shared.turns_at(peer),
             shared,
             addr,
             plan,
@@ -137,7 +142,11 @@ impl SendSession {
         &self,
         content: &mut dyn OutgoingContent,
     ) -> (SendOutcome, Option<OpenStream>) {
-        let result = within(&self.plan, self.started, self.run_with_retries(content)).await;
+        let attempts = Box::pin(self.run_with_retries(content));
+        let result = within(&self.plan, self.started, attempts).await;
+        if let Ok(Err(error)) = &result {
+            self.turns.record_final(error);
+        }
         let result = result.unwrap_or_else(|after| {
             content.interrupted();
             Err(self.timed_out(after))
@@ -187,9 +196,11 @@ impl SendSession {
         content: &mut dyn OutgoingContent,
     ) -> Result<(Acknowledgement, Option<OpenStream>), TransferError> {
         let mut retry = Retry::for_peer(&self.shared, self.plan.retries);
+        let mut since = self.started;
         loop {
             let before = self.verified();
-            let outcome = match self.attempt(content).await {
+            let slot = SlotWait { peer: &self.turns, patience: patience(&self.plan), since };
+            let outcome = match self.attempt(content, &slot).await {
                 Err(error) if self.may_blame_resumed_content(&error) => {
                     tracing::info!(peer = %self.addr, "cannot resume the transfer: {error}");
                     content.interrupted();
@@ -214,16 +225,17 @@ impl SendSession {
                 ),
                 Err(error) => error,
             };
+            self.turns.record(&error);
             content.interrupted();
             retry.record(
                 content.is_relayed() || self.connected.load(Ordering::Relaxed),
                 self.verified() > before,
             );
-            if let Some(ack) =
-                self.resolve(error, content.is_repeatable().then_some(&mut retry)).await?
-            {
+            let resolving = self.resolve(error, content.is_repeatable().then_some(&mut retry));
+            if let Some(ack) = Box::pin(resolving).await? {
                 return Ok((self.finish(ack), None));
             }
+            since = Instant::now();
             *self.attempt.lock() = SendAttempt::default();
         }
     }
@@ -257,6 +269,7 @@ impl SendSession {
     ) -> Result<Option<Acknowledgement>, TransferError> {
         let whole = if is_outcome_uncertain(&error) { self.whole() } else { None };
         let mut is_open = whole.is_some();
+        let mut heard = self.attempt.lock().heard;
         loop {
             let mut may_offer = !is_open;
             if is_open
@@ -266,7 +279,10 @@ impl SendSession {
                 let has_all = self.sent.load(Ordering::Relaxed) >= size;
                 let peer = (self.addr, self.plan.node_id);
                 let idle = self.plan.idle_timeout;
-                match final_status(&self.shared, peer, self.id(), size, has_all, idle).await {
+                // The silence before the error is a part of the idle timeout. A retry has its own.
+                let silence = heard.take().map_or(Duration::ZERO, |heard| heard.elapsed());
+                let wait = if has_all { idle.saturating_sub(silence) } else { Duration::ZERO };
+                match final_status(&self.shared, peer, self.id(), size, wait, idle).await {
                     Some(TransferStatus::Finished(ack)) => return self.check(ack).map(Some),
                     Some(TransferStatus::Failed(refusal)) => {
                         is_open = false;
@@ -306,30 +322,32 @@ impl SendSession {
             || self.shared.connect(self.addr, self.plan.node_id).await.is_ok()
     }
 
-    /// Connects, and offers the chunk until the receiver is not busy. If other chunks already wait
-    /// for this receiver, waits first. Returns `None` if the receiver has other content.
+    /// Connects, and offers the chunk in its turn, until the receiver is not busy. Returns `None`
+    /// if the receiver has other content.
     async fn attempt(
         &self,
         content: &mut dyn OutgoingContent,
+        slot: &SlotWait<'_>,
     ) -> Result<Option<(Acknowledgement, OpenStream)>, TransferError> {
         self.report(Phase::Connecting);
         let connection = self.shared.connect(self.addr, self.plan.node_id).await?;
         self.connected.store(true, Ordering::Relaxed);
-        let queue = connection.queue_for(self.shared.class, StreamKind::Transfer);
-        // The receiver has separate slots for the files of a directory.
-        let is_admitted = content.is_relayed() || self.plan.is_part_of_directory;
-        if !is_admitted && !queue.is_empty() {
-            self.report(Phase::Queued);
-            // If the queue is full, the receiver decides.
-            let _ = queue.wait(&self.shared.executor).await;
-        }
-        let mut slot = SlotWait::new(StreamKind::Transfer, &self.plan);
         loop {
+            // The receiver has separate slots for the files of a directory.
+            let mut turn = None;
+            if !self.plan.is_part_of_directory {
+                if self.turns.has_queue() {
+                    self.report(Phase::Queued);
+                }
+                turn = Some(slot.turn().await?);
+            }
             let (send, recv) = self.shared.open(&connection, StreamKind::Transfer).await?;
             let totals =
                 || (connection.stats().bytes_sent, self.sent_bytes.load(Ordering::Relaxed));
             let before = totals();
-            let outcome = self.converse(&connection, send, recv, content).await;
+            // Boxed, so that a transfer takes little memory until it has its turn.
+            let outcome =
+                Box::pin(self.converse(&connection, send, recv, content, slot, turn)).await;
             // A stream takes megabytes after its receiver has died. If they have never left this
             // node, the receiver cannot have stored the chunk, and so can get another offer.
             if outcome.is_err() && connection.is_closed() && !content.is_relayed() {
@@ -359,15 +377,17 @@ impl SendSession {
                     return outcome.map(|acknowledged| acknowledged.map(open));
                 }
             };
-            // The other receivers of a chain must not wait for this one.
-            if content.is_relayed() {
-                content.interrupted();
-            }
-            self.report(Phase::Queued);
-            if !slot.next_turn(&self.shared, &connection, &refused).await {
-                return Err(refused);
-            }
+            self.report_busy(content);
+            slot.pause_after(refused, &self.shared.executor).await?;
         }
+    }
+
+    fn report_busy(&self, content: &mut dyn OutgoingContent) {
+        // The other receivers of a chain must not wait for this one.
+        if content.is_relayed() {
+            content.interrupted();
+        }
+        self.report(Phase::Queued);
     }
 
     /// Returns the number of bytes that the receiver has verified.

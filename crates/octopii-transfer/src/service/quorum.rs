@@ -10,7 +10,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Transfer;
 use crate::fanout::unfinished::{UnfinishedCost, UnfinishedReservation};
-use crate::fanout::{self, Recipient};
+use crate::fanout::{self, PeerOutcome, Recipient};
 use crate::peer_address::PeerAddress;
 use crate::sender::SendOutcome;
 use crate::sender::block_source::SendSource;
@@ -24,11 +24,16 @@ impl Transfer {
         &self,
         source: ChunkSource,
         peers: Vec<SocketAddr>,
-        plan: TransferPlan,
+        mut plan: TransferPlan,
     ) -> BoxFuture<'_, Vec<TransferResult>> {
         Box::pin(async move {
-            let addresses = peers.iter().copied().map(PeerAddress::from).collect();
-            let outcomes = self.distribute(SendSource::Chunk(source), addresses, plan).await;
+            let failed = |error| SendOutcome::failed(error, Duration::ZERO);
+            let addresses = Vec::from_iter(peers.iter().copied().map(PeerAddress::from));
+            let is_on_disk = matches!(source, ChunkSource::File(_));
+            let outcomes = match self.wait_for_turn(is_on_disk, &addresses, &mut plan).await {
+                Ok(_turn) => self.distribute(SendSource::Chunk(source), addresses, plan).await,
+                Err(errors) => errors.into_iter().map(failed).collect(),
+            };
             peers.into_iter().zip(outcomes).map(to_result).collect()
         })
     }
@@ -93,7 +98,7 @@ impl Transfer {
     fn continue_in_background(
         &self,
         sending: AbortOnDropHandle<()>,
-        mut arriving: mpsc::Receiver<(usize, SendOutcome)>,
+        mut arriving: mpsc::Receiver<PeerOutcome>,
         mut reservations: BTreeMap<usize, UnfinishedReservation>,
         report: impl Fn(usize, &SendOutcome) + Send + 'static,
     ) {
@@ -105,9 +110,8 @@ impl Transfer {
                 }
             }
         };
-        let mut background = self.service.background.lock();
-        while background.try_join_next().is_some() {}
-        background.spawn_on(finishing, self.executor().handle());
+        let background = self.service.background.token().clone();
+        self.executor().spawn(background.run_until_cancelled_owned(Box::pin(finishing)));
     }
 }
 

@@ -10,10 +10,10 @@ use tokio::io::AsyncRead;
 
 use crate::directory::sender::source_dir::SourceDir;
 use crate::internal::SharedDir;
-use crate::plan::copy_links::CopyLinks;
 use crate::sender::block_source::{ByteStream, SendSource, StreamEnd};
+use crate::sender::descriptor_wait::wait_for_descriptor;
 use crate::shared::SharedServiceState;
-use crate::{ChunkSource, TransferError};
+use crate::{ChunkSource, TransferError, TransferPlan};
 
 /// Content to send. Text and paths name a file or a directory. Bytes are sent from memory.
 pub struct Source(SourceKind);
@@ -89,20 +89,24 @@ impl Source {
         self,
         shared: &SharedServiceState,
         only_directory: bool,
-        links: CopyLinks,
+        plan: &TransferPlan,
     ) -> Result<ResolvedSource, TransferError> {
         let vfs = Arc::clone(&shared.vfs);
-        let executor = shared.executor.clone();
-        let look: Box<dyn FnOnce() -> Result<ResolvedSource, TransferError> + Send> = match self.0 {
+        let links = plan.copy_links;
+        let look: Arc<dyn Fn() -> Result<ResolvedSource, TransferError> + Send + Sync> = match self
+            .0
+        {
             SourceKind::Path(path) => {
-                Box::new(move || match only_directory || is_directory(&*vfs, &path) {
-                    true => {
-                        Ok(ResolvedSource::Directory(SourceDir::open(&vfs, path)?.copying(links)?))
-                    }
-                    false => Ok(ResolvedSource::Chunk(SendSource::Chunk(ChunkSource::File(path)))),
+                Arc::new(move || match only_directory || is_directory(&*vfs, &path) {
+                    true => Ok(ResolvedSource::Directory(
+                        SourceDir::open(&vfs, path.clone())?.copying(links)?,
+                    )),
+                    false => Ok(ResolvedSource::Chunk(SendSource::Chunk(ChunkSource::File(
+                        path.clone(),
+                    )))),
                 })
             }
-            SourceKind::Shared(dir, path) => Box::new(move || match dir.file(&path)? {
+            SourceKind::Shared(dir, path) => Arc::new(move || match dir.file(&path)? {
                 Some(file) => Ok(ResolvedSource::Chunk(SendSource::DirFile(file))),
                 None => Ok(ResolvedSource::Directory(dir.0.open_beneath(&path)?.copying(links)?)),
             }),
@@ -115,8 +119,14 @@ impl Source {
             SourceKind::Chunk(chunk) => return Ok(ResolvedSource::Chunk(SendSource::Chunk(chunk))),
             SourceKind::Stream(bytes, end) => return Ok(ResolvedSource::Stream(bytes, end)),
         };
-        let looking = shared.executor.run(async move { executor.blocking(look).await });
-        looking.await.unwrap_or(Err(TransferError::ShuttingDown))
+        let look_once = || {
+            let executor = shared.executor.clone();
+            let look = Arc::clone(&look);
+            let looking =
+                shared.executor.run(async move { executor.blocking(move || look()).await });
+            async { looking.await.unwrap_or(Err(TransferError::ShuttingDown)) }
+        };
+        wait_for_descriptor(&shared.executor, plan, look_once).await
     }
 }
 

@@ -4,6 +4,7 @@
 
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
@@ -13,6 +14,7 @@ use octopii_transfer::{
     ChunkSource, Destination, Digest, InboxPolicy, Offer, Progress, ReceivePolicy, ReceivedChunk,
     Refusal, Transfer, TransferError, TransferOptions, TransferPlan,
 };
+use octopii_transport::internal::DescriptorPermit;
 use octopii_transport::{
     ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Executor, PeerRole,
 };
@@ -170,6 +172,20 @@ pub(crate) fn quick_or_soak<T>(quick: T, soak: T) -> T {
 /// Options for a file whose receiver reports each block before the next one is sent in full.
 pub(crate) fn slowly() -> TransferPlan {
     plan_for("file").with(|it| it.set_rate_limit(NonZeroU64::new(2 * BLOCK as u64)))
+}
+
+/// Runs the test `name` in a process of its own, which can open 256 files. Returns true in that
+/// process.
+pub(crate) fn has_own_process(name: &str) -> bool {
+    if DescriptorPermit::open_file_limit() == 256 {
+        return true;
+    }
+    let mut shell = Command::new("sh");
+    shell.args(["-c", r#"ulimit -n 256 && exec "$0" --exact "$1""#]);
+    let output = shell.arg(std::env::current_exe().unwrap()).arg(name).output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && printed.contains("1 passed"), "{printed}");
+    false
 }
 
 /// Options for a small disk.

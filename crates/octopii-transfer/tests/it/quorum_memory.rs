@@ -1,6 +1,5 @@
 //! The memory and the open files of the transfers that continue after their quorum.
 
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
@@ -8,11 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii_testkit::{eventually, loopback, simulated};
 use octopii_transfer::{
-    Destination, Existing, Source, Topology, TransferError, TransferOptions, TransferPlan,
+    Destination, Existing, Offer, Source, Topology, TransferError, TransferOptions, TransferPlan,
 };
-use octopii_transport::internal::DescriptorPermit;
 
-use crate::nodes::{Event, Node, content, next_event};
+use crate::nodes::{Event, Node, content, has_own_process, next_event};
 
 const CHUNK: usize = 300_000;
 
@@ -112,14 +110,8 @@ async fn one_chunk_of_any_size_and_all_files_continue() {
 /// A node whose log cannot open a file stops.
 #[simulated]
 async fn a_slow_replica_does_not_take_all_open_files_of_a_quorum_writer() {
-    // The limit applies to a whole process, so the test gets its own.
-    if DescriptorPermit::open_file_limit() != 256 {
-        let name = "quorum_memory::a_slow_replica_does_not_take_all_open_files_of_a_quorum_writer";
-        let mut shell = Command::new("sh");
-        shell.args(["-c", r#"ulimit -n 256 && exec "$0" --exact "$1""#]);
-        let output = shell.arg(std::env::current_exe().unwrap()).arg(name).output().unwrap();
-        let printed = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success() && printed.contains("1 passed"), "{printed}");
+    let name = "quorum_memory::a_slow_replica_does_not_take_all_open_files_of_a_quorum_writer";
+    if !has_own_process(name) {
         return;
     }
 
@@ -137,4 +129,36 @@ async fn a_slow_replica_does_not_take_all_open_files_of_a_quorum_writer() {
     for _ in 0..unfinished {
         next_event(&replicas.late).await.received();
     }
+}
+
+#[cfg(target_os = "linux")]
+#[simulated]
+async fn small_chunks_stay_within_the_memory_for_a_dead_replica() {
+    const LIMIT: usize = 8 << 20;
+    if !has_own_process("quorum_memory::small_chunks_stay_within_the_memory_for_a_dead_replica") {
+        return;
+    }
+    let heap = || {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+        line.trim_end_matches("kB").trim().parse::<usize>().unwrap() << 10
+    };
+    let options = TransferOptions { max_unfinished_memory: LIMIT as u64, ..Default::default() };
+    let writer = Node::with(1, octopii_vfs::RealVfs::shared(), options);
+    let replicas = [Node::new(2), Node::new(3)];
+    for replica in &replicas {
+        replica.transfer.receive("inbox", |_: &Offer| Ok(Destination::Memory { limit: 100 }));
+    }
+    let peers = replicas.each_ref().map(Node::addr);
+    let mut plan = TransferPlan::push();
+    plan.set_quorum(Some(1));
+    let write = || writer.transfer.execute(content(10).into(), peers.into(), plan.clone());
+    write().await;
+
+    loopback::drop_where(move |_, to, _| to == peers[1]);
+    let before = heap();
+    while matches!(write().await[1], Err(TransferError::Unfinished)) {}
+    assert_eq!(writer.endpoint.monitor().limit_hits()["unfinished_transfers"], 1);
+    let kept = heap() - before;
+    assert!(kept < LIMIT + LIMIT / 4, "the writer keeps {kept} bytes");
 }

@@ -27,6 +27,12 @@ impl DescriptorPermit {
         Self::try_acquire_within(Self::budget() / 4 * 3)
     }
 
+    /// Takes a place for a push if this number of places stays `free`, beside an eighth of the
+    /// budget for connections.
+    pub fn try_acquire_leaving(free: usize) -> Option<Self> {
+        Self::try_acquire_within((Self::budget() / 8 * 7).saturating_sub(free))
+    }
+
     fn try_acquire_within(budget: usize) -> Option<Self> {
         let taken = TAKEN.fetch_add(1, Relaxed);
         let permit = Self(());

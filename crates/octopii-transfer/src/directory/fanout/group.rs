@@ -232,7 +232,7 @@ async fn relay_large(
     let mut sent_to_first = None;
     let delivering = async {
         while let Some((at, outcome)) = outcomes.recv().await {
-            let SendOutcome { result, sent_bytes, duration, head_start, .. } = outcome;
+            let SendOutcome { result, sent_bytes, duration, head_start, .. } = *outcome;
             let delivery = match result {
                 Ok(receipt) => {
                     head_starts.insert(head_start);

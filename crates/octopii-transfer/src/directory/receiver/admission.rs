@@ -4,13 +4,14 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::panic::AssertUnwindSafe;
 use std::path::{Component, Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use octopii_transport::internal::WorkClass;
-use octopii_transport::{Connection, Incoming, Right};
+use octopii_transport::{Connection, Incoming, NodeId, RecvStream, Right, SendStream};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,14 +26,15 @@ use super::rules::RuleSet;
 use super::session::{AcceptedTree, receive};
 use super::target_dir::{TargetDir, confirm_earlier_copy};
 use crate::directory::IncomingTrees;
-use crate::directory::messages::{finish, read_opening};
+use crate::directory::messages::{finish, read_message, read_opening};
 use crate::directory::protocol::chunk::PACKS_AT_ONCE;
-use crate::directory::protocol::{self, OpenMessage};
+use crate::directory::protocol::{self, OpenMessage, Tag};
 use crate::protocol::blocks::compression::Decompressor;
 use crate::receiver::openings::OpeningPermit;
 use crate::receiver::partial::shared_syncs::{SyncMember, SyncStage};
 use crate::receiver::policy::{notify, panicked};
-use crate::receiver::state::{ReceiverState, incoming_class};
+use crate::receiver::session::DECISION_PERIOD;
+use crate::receiver::state::{ReceiverState, TransferSlot, incoming_class};
 use crate::tracker::count_refusal;
 use crate::{FailureCode, Refusal, TransferError, display_path};
 
@@ -53,10 +55,10 @@ pub(crate) async fn serve(trees: Arc<IncomingTrees>, incoming: Incoming, permit:
     let Incoming { mut send, mut recv, connection } = incoming;
     let limit = shared.options.offer_timeout;
     let opened = timeout(limit, read_opening(&mut recv)).await;
-    // The directory gets its slot or its refusal at once.
+    // The directory gets a slot, a place in the queue of its class, or a refusal at once.
     drop(permit);
     let accepted = match opened.unwrap_or(Err(TransferError::Stalled { idle: limit })) {
-        Ok(open) => AssertUnwindSafe(accept(&trees, &connection, open))
+        Ok(open) => AssertUnwindSafe(accept(&trees, &connection, open, &mut send, &mut recv))
             .catch_unwind()
             .await
             .unwrap_or_else(panicked),
@@ -83,6 +85,8 @@ async fn accept(
     trees: &Arc<IncomingTrees>,
     connection: &Connection,
     open: OpenMessage,
+    send: &mut SendStream,
+    recv: &mut RecvStream,
 ) -> Result<AcceptedTree, Refusal> {
     let OpenMessage { id, delete, dry_run, .. } = open;
     let Some(policy) = trees.policy(&open.purpose) else {
@@ -99,11 +103,44 @@ async fn accept(
     let meta = open.meta.clone();
     let offer = TreeOffer { id, delete, dry_run, purpose, name, meta, peer, remote_addr };
 
-    let accepted = admit(trees, connection, open, Arc::clone(&policy), offer.clone()).await;
+    let receiver = &trees.receivers[incoming_class(&offer.purpose, &peer)];
+    let accepted = match wait_for_slot(receiver, peer.node_id, send, recv).await {
+        Ok(slot) => admit(trees, connection, open, Arc::clone(&policy), offer.clone(), slot).await,
+        Err(refusal) => Err(refusal),
+    };
     if let Err(refusal) = &accepted {
         notify(|| policy.refused(&offer, refusal));
     }
     accepted
+}
+
+/// Waits in the queue, and reports that to a sender that has asked for such reports. Any other
+/// sender is refused in place of the first report. It keeps its position, and repeats its offer.
+async fn wait_for_slot(
+    receiver: &ReceiverState,
+    sender: NodeId,
+    send: &mut SendStream,
+    recv: &mut RecvStream,
+) -> Result<TransferSlot, Refusal> {
+    let until = receiver.executor.deadline(receiver.options.idle_timeout);
+    let mut waiting = pin!(receiver.wait_for_slot(sender, until));
+    let mut wants_reports = false;
+    loop {
+        if let Ok(decided) = timeout(DECISION_PERIOD, &mut waiting).await {
+            return decided;
+        }
+
+        let queued = receiver.queued(sender, false);
+        if !wants_reports {
+            let request = read_message(recv).now_or_never();
+            wants_reports = matches!(request, Some(Ok(message)) if message.tag == Tag::Alive);
+        }
+        let report =
+            timeout(receiver.options.offer_timeout, send.write_chunk(protocol::queued(queued)));
+        if !wants_reports || !matches!(report.await, Ok(Ok(()))) {
+            return Err(queued.to_refusal());
+        }
+    }
 }
 
 async fn admit(
@@ -112,13 +149,11 @@ async fn admit(
     mut open: OpenMessage,
     policy: Arc<dyn TreePolicy>,
     offer: TreeOffer,
+    slot: TransferSlot,
 ) -> Result<AcceptedTree, Refusal> {
     let TreeOffer { id, delete, dry_run, peer, .. } = offer;
     let class = incoming_class(&offer.purpose, &peer);
-    let receiver = &trees.receivers[class];
-    let explain = |refusal| receiver.early_acks.explain(peer.node_id, refusal);
-    let slot = receiver.take_own_slot().map_err(explain)?;
-    let shared = receiver.holding(&slot);
+    let shared = trees.receivers[class].holding(&slot);
     let mut sync_member = None;
     if !dry_run {
         sync_member = shared.announce_syncs(offer.remote_addr, SyncStage::OpeningTree);

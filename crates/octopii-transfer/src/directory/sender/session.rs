@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii_sha256::internal::Sha256;
 use octopii_transport::{Connection, RecvStream, SendStream, StreamError, StreamKind};
-use tokio::sync::mpsc;
+use tokio::sync::{SemaphorePermit, mpsc};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -37,6 +37,7 @@ use crate::directory::protocol::{
 use crate::older_peer::{OLDER_RECEIVER, explain_unparsed};
 use crate::plan::progress::{Phase, Progress, TreeProgress};
 use crate::protocol::transfer_activity::TransferActivity;
+use crate::turn::SlotWait;
 use crate::warnings::MAX_ADVICE;
 use crate::{Digest, EntryError, EntryOutcome, FailureCode, Refusal, TransferError};
 
@@ -58,8 +59,10 @@ impl TreeSender {
         &self,
         connection: &Connection,
         walk: SourceWalk,
+        slot: &SlotWait<'_>,
     ) -> Result<(PathBuf, Digest), TransferError> {
         self.connected.store(true, Ordering::Relaxed);
+        let turn = slot.turn().await?;
         let (send, recv) = self.shared.open(connection, StreamKind::Tree).await?;
         let idle = self.plan.idle_timeout;
         let under_way = || {
@@ -69,23 +72,32 @@ impl TreeSender {
         let _ending = self.activity.end_on_drop();
         tokio::select! {
             biased;
-            result = self.run_stream(connection, send, recv, walk) => result,
+            result = self.run_stream(connection, send, recv, walk, slot, turn) => result,
             error = self.activity.receiver_stalled(idle, under_way) => Err(error),
             never = self.activity.follow_link(connection, idle) => match never {},
             never = self.large.on_each_change(|| self.report_progress()) => match never {},
         }
     }
 
-    /// Sends the open message and the greeting, and returns the answer.
+    /// Sends the open message and the greeting, and returns the answer. The alive message between
+    /// them asks for reports while the offer waits in the receiver's queue.
     async fn offer(
         &self,
         send: &mut SendStream,
         recv: &mut RecvStream,
         open: &OpenMessage,
+        slot: &SlotWait<'_>,
     ) -> Result<TreeMessage, TransferError> {
-        let opening = [protocol::opening(open), self.greeting(&open.name).await].concat();
+        let greeting = self.greeting(&open.name).await;
+        let opening = [protocol::opening(open), protocol::alive(false), greeting].concat();
         let sent = send.write_chunk(opening.into()).await;
-        match read_message(recv).await {
+        let mut answer = read_message(recv).await;
+        while let Ok(TreeMessage { tag: Tag::Queued, body }) = &answer {
+            slot.queued(self.addr, protocol::decode_queued(body)?)?;
+            self.activity.advance();
+            answer = read_message(recv).await;
+        }
+        match answer {
             Ok(message) => Ok(message),
             // The transport of the receiver resets streams of a kind without an acceptor.
             Err(TransferError::Lost(StreamError::Reset(1))) => {
@@ -115,11 +127,15 @@ impl TreeSender {
         mut send: SendStream,
         mut recv: RecvStream,
         mut walk: SourceWalk,
+        slot: &SlotWait<'_>,
+        turn: SemaphorePermit<'_>,
     ) -> Result<(PathBuf, Digest), TransferError> {
         let open = self.opening()?;
-        let answer = self.offer(&mut send, &mut recv, &open).await?;
+        let answer = self.offer(&mut send, &mut recv, &open, slot).await?;
         let ready = self.read_ready(answer)?;
-        let _in_flight = connection.queue_for(self.shared.class, StreamKind::Tree).start();
+        let _running = self.turns.accepted();
+        drop(turn);
+        self.plan.report_accepted();
 
         let ReadyMessage { decompresses, has_directories_last, name } = ready;
         walk.has_directories_last = has_directories_last;

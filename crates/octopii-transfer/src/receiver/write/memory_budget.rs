@@ -3,11 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tokio::sync::Notify;
+
 /// A limit, and the bytes that are reserved.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
     limit: u64,
     used: AtomicU64,
+    /// Signals the end of each reservation.
+    pub(crate) freed: Notify,
 }
 
 /// A share of the budget. Dropping it releases the bytes.
@@ -19,7 +23,7 @@ pub(crate) struct MemoryReservation {
 
 impl MemoryBudget {
     pub(crate) fn new(limit: u64) -> Arc<Self> {
-        Arc::new(Self { limit, used: AtomicU64::new(0) })
+        Arc::new(Self { limit, used: AtomicU64::new(0), freed: Notify::new() })
     }
 
     /// Reserves `bytes`. Returns `None` if fewer bytes are free.
@@ -37,6 +41,7 @@ impl MemoryBudget {
 impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget.freed.notify_waiters();
     }
 }
 

@@ -16,6 +16,7 @@ use crate::protocol::abort::AbortFlag;
 use crate::protocol::blocks::buffer_pool::ALIGNMENT;
 use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::blocks::zero_pages::{PageRun, ZeroPageMap};
+use crate::protocol::queued::Queued;
 use crate::protocol::relay::RelayEncodings;
 use crate::receiver::partial::identity::{PartialIdentity, PartialNaming, for_any_sender};
 use crate::receiver::partial::journal::JournalHeader;
@@ -414,10 +415,7 @@ pub(crate) fn no_memory(bytes: u64, memory: &MemoryBudget) -> TransferError {
         );
         Refusal::new(FailureCode::TooLarge, message)
     } else {
-        Refusal::new(
-            FailureCode::Busy,
-            "the receiver's memory for incoming transfers is in use; try again later",
-        )
+        Queued { slots: 0, lacks_memory: true, is_still_storing: false }.to_refusal()
     };
     TransferError::Unacceptable(refusal)
 }

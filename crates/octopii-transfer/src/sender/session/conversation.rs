@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_transport::{Connection, RecvStream, SendStream, StreamError, StreamKind};
-use tokio::sync::mpsc;
+use octopii_transport::{Connection, RecvStream, SendStream, StreamError};
+use tokio::sync::{SemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep_until};
 
 use super::SendSession;
@@ -23,6 +23,7 @@ use crate::sender::encoding::{Block, BlockCompressor};
 use crate::sender::session::in_transit::BlocksInTransit;
 use crate::sender::session::rate_limit::RateLimiter;
 use crate::sender::session::status_query::read_acceptance;
+use crate::turn::SlotWait;
 use crate::warnings::{MAX_ADVICE, MAX_WARNINGS};
 use crate::{AckLevel, FailureCode, TransferError, decode_name};
 
@@ -43,13 +44,15 @@ type RepairMessage = (Vec<u8>, Bytes);
 
 impl SendSession {
     /// Transfers the content over a stream, whichever side has opened it. Returns `None` if the
-    /// receiver has other content.
+    /// receiver has other content. Keeps the `turn` until the offer has its answer.
     pub(super) async fn converse(
         &self,
         connection: &Connection,
         mut send: SendStream,
         recv: RecvStream,
         content: &mut dyn OutgoingContent,
+        slot: &SlotWait<'_>,
+        turn: Option<SemaphorePermit<'_>>,
     ) -> Result<Option<(Acknowledgement, SendStream)>, TransferError> {
         let mut recv = MessageReader::new(recv);
         let talk = async {
@@ -59,8 +62,12 @@ impl SendSession {
             self.adapt_to_peer(&mut offer.extension);
             let opening = [vec![protocol::OFFER_VERSION], protocol::offer(&offer)].concat();
             let sent = send.write_all(&opening).await;
+            let on_queued = |report| {
+                self.report_busy(content);
+                slot.queued(self.addr, report)
+            };
             let (accepted, is_corrected) =
-                match read_acceptance(&mut recv, self.addr, &self.activity).await {
+                match read_acceptance(&mut recv, self.addr, &self.activity, on_queued).await {
                     // The error of the write is more specific, if it failed too.
                     Err(TransferError::Lost(lost)) => {
                         return Err(TransferError::Lost(sent.err().unwrap_or(lost)));
@@ -68,7 +75,10 @@ impl SendSession {
                     other => other?,
                 };
             self.activity.advance();
-            let _in_flight = connection.queue_for(self.shared.class, StreamKind::Transfer).start();
+            let _running = self.turns.accepted();
+            drop(turn);
+            self.plan.report_accepted();
+            self.attempt.lock().heard = Some(Instant::now());
             let have = accepted.have.bytes;
             self.check_acceptance(&offer, &accepted)?;
             self.attempt.lock().head_start = HeadStart { have, older_len: accepted.older_len };
@@ -197,6 +207,7 @@ impl SendSession {
         loop {
             let header = recv.header().await?;
             let body = recv.body(header).await?;
+            self.attempt.lock().heard = Some(Instant::now());
             if header.tag != Tag::Progress {
                 self.activity.advance();
             }

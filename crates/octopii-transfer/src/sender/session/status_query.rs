@@ -7,6 +7,7 @@ use std::time::Duration;
 use octopii_transport::{ConnectError, NodeId, StreamError, StreamKind};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::protocol::queued::Queued;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, Acceptance, Tag, TransferStatus};
@@ -16,17 +17,17 @@ use crate::{FailureCode, Refusal, TransferError, TransferId};
 /// Pause between queries after a lost connection.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// Time limit for queries to a receiver that does not answer, and lacked content when the
-/// connection was lost.
+/// Minimum time for the queries to a receiver that does not answer.
 const SHORT: Duration = Duration::from_secs(1);
 
-/// Reads the answer to an offer.
+/// Reads the answer to an offer. An error of `on_queued` ends the wait in the receiver's queue.
 ///
 /// Also returns whether an existing file gets other metadata.
 pub(crate) async fn read_acceptance(
     recv: &mut MessageReader,
     peer: SocketAddr,
     activity: &TransferActivity,
+    mut on_queued: impl FnMut(Queued) -> Result<(), TransferError>,
 ) -> Result<(Acceptance, bool), TransferError> {
     let mut is_corrected = false;
     let (header, body) = loop {
@@ -45,8 +46,13 @@ pub(crate) async fn read_acceptance(
         if header.tag != Tag::Progress {
             break (header, body);
         }
+        let progress = protocol::decode_progress(&body)?;
+        if let Some(report) = Queued::decode(progress) {
+            on_queued(report)?;
+            activity.advance();
+        }
         // The receiver is still deciding.
-        is_corrected |= protocol::decode_progress(&body)? == protocol::CORRECTED;
+        is_corrected |= progress == protocol::CORRECTED;
         activity.alive(true);
     };
     match header.tag {
@@ -90,20 +96,19 @@ pub(crate) async fn status(
 }
 
 /// Queries a receiver, after the connection was lost, until it reports a final status. Returns
-/// `None` if it does not answer, or if its transfer neither advances nor ends.
+/// `None` if it does not answer within `wait`, or if its transfer neither advances nor ends.
 ///
 /// The receiver can still get content from others. The queries therefore continue while its content
-/// grows, up to `size` bytes. If it already has everything, it can need the whole idle timeout to
-/// store it.
+/// grows, up to `size` bytes.
 pub(crate) async fn final_status(
     shared: &SharedServiceState,
     peer: (SocketAddr, Option<NodeId>),
     id: TransferId,
     size: u64,
-    has_all: bool,
+    wait: Duration,
     idle: Duration,
 ) -> Option<TransferStatus> {
-    let mut until = shared.executor.deadline(if has_all { idle } else { SHORT.min(idle) });
+    let mut until = shared.executor.deadline(wait.max(SHORT.min(idle)));
     let mut arrived = None;
     while Instant::now() < until {
         let left = until.saturating_duration_since(Instant::now());

@@ -10,7 +10,7 @@ use octopii_vfs::RealVfs;
 use tokio::time::{sleep, timeout};
 
 use super::put;
-use super::raw_tree::{READY, RawTree, end, file, opening, verdicts};
+use super::raw_tree::{ALIVE, READY, REFUSE, RawTree, end, file, open_message, opening, verdicts};
 use crate::nodes::{Node, content, endpoint, quick};
 use crate::raw::{ACCEPT, Raw, accept_body, message, read_offer};
 use crate::recording::RecordingVfs;
@@ -121,4 +121,32 @@ async fn slow_link_is_no_stall() {
 
     put(&sender.tree(), "f", &data);
     sender.transfer.send_tree(receiver.addr(), sender.tree(), options("tree")).await.unwrap();
+}
+
+/// The sender of 0.1.6 expects the answer as the first message, and repeats a refused offer.
+#[simulated]
+async fn only_a_sender_that_asks_for_reports_waits_in_the_queue() {
+    const QUEUED: u8 = 28;
+    let a = Node::new(1);
+    let b = Node::with(2, RealVfs::shared(), TransferOptions { max_incoming: 1, ..quick() });
+    b.open_trees(|inbox| inbox);
+    let running = RawTree::open(&a, &b).await;
+
+    let mut plain = RawTree::silent(&a.endpoint, &b).await;
+    plain.write(&open_message(128, 8, b"plain")).await;
+    let (tag, body) = timeout(Duration::from_millis(500), plain.read()).await.unwrap();
+    assert_eq!((tag, &body[..2]), (REFUSE, &[6, 0][..]));
+    assert!(body[4..].starts_with(b"the receiver is at its limit of"));
+
+    let mut asking = RawTree::silent(&a.endpoint, &b).await;
+    asking.write(&[open_message(128, 9, b"asking"), message(ALIVE, &[0])].concat()).await;
+    for _ in 0..10 {
+        assert_eq!(asking.read().await, (QUEUED, vec![1, 0, 0, 0, 0, 0, 0, 0x80]));
+    }
+    drop(running);
+    let mut tag = QUEUED;
+    while tag == QUEUED {
+        (tag, _) = asking.read().await;
+    }
+    assert_eq!(tag, READY);
 }
