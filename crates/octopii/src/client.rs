@@ -23,7 +23,7 @@ use octopii_files::internal::releases::ReleaseTransfers;
 use octopii_macros::compile_once;
 use octopii_raft::internal::Proposer;
 use octopii_raft::internal::watch::Feed;
-use octopii_rpc::{Client as RpcClient, Code, Status};
+use octopii_rpc::{Client as RpcClient, Code, Metadata, Status};
 use octopii_transport::{
     Address, BindError, Endpoint, EndpointOptions, Executor, Identity, IdentityError, Rights,
 };
@@ -133,6 +133,8 @@ pub struct Client {
     /// Time for which a node holds back its answer on purpose. The next node is asked that much
     /// later.
     pub(crate) hold: Duration,
+    /// Is sent with each request. A node ignores the entries that it does not know.
+    pub(crate) metadata: Metadata,
     /// Whether a node uses this client to ask itself.
     pub(crate) is_own_node: bool,
     /// `None` in the simulator. Dropped last, because the other fields use it.
@@ -201,6 +203,7 @@ impl Client {
             feed: Arc::new(Feed::new(config.watches.buffer)),
             transfers: Arc::default(),
             hold: Duration::ZERO,
+            metadata: Metadata::new(),
             is_own_node: false,
             _runtime: None,
         }

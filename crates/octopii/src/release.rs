@@ -30,6 +30,7 @@ mod delay;
 mod follow;
 mod handle;
 pub(crate) mod held;
+mod known_orders;
 pub(crate) mod metrics;
 pub(crate) mod protocol;
 mod put;

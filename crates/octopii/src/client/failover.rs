@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use octopii_rpc::internal::Cause;
-use octopii_rpc::{Advice, Code, Status};
+use octopii_rpc::{Advice, CallOptions, Code, Status};
 use octopii_transport::Connection;
 use octopii_transport::internal::RUNS_OLDER_VERSION;
 use tokio::time::Instant;
@@ -143,15 +143,18 @@ impl Client {
         end: Instant,
         rule: RetryRule,
     ) -> Result<Bytes, Status> {
-        let left = || end.saturating_duration_since(self.executor().now());
-        let first = self.rpc.call_on(connection, method, body.clone(), left()).await;
+        let options = || {
+            let left = end.saturating_duration_since(self.executor().now());
+            CallOptions::new(left).metadata(self.metadata.clone())
+        };
+        let first = self.rpc.call_on(connection, method, body.clone(), options()).await;
         let first = first.map_err(explain_missing_method);
         let Err(status) = &first else { return first };
         let is_harmless = rule == RetryRule::ReadOnly || status.code == Code::Unavailable;
         let may_repeat = is_harmless || rule != RetryRule::OnlyIfNotExecuted;
         match self.successor(connection) {
             Some(next) if may_repeat => {
-                let second = self.rpc.call_on(&next, method, body, left()).await;
+                let second = self.rpc.call_on(&next, method, body, options()).await;
                 if is_harmless { second } else { second.or(first) }
             }
             _ => first,

@@ -6,6 +6,7 @@ mod service;
 mod space;
 mod spread;
 mod uploads;
+mod wakeups;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -33,6 +34,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use self::space::lacking;
 use self::spread::WaitingDownloaders;
+use self::wakeups::FollowerWakeups;
 use crate::config::ReleaseSettings;
 use crate::release::requests::WantedVersion;
 use crate::service::builtins::BuiltinRouter;
@@ -65,6 +67,7 @@ pub(crate) struct ReleaseReplicator {
     data_dir: PathBuf,
     places: Semaphore,
     callers: WaitingDownloaders,
+    wakeups: FollowerWakeups,
     /// The room that each running transfer can take.
     claims: Mutex<Vec<Weak<u64>>>,
     /// Says that the leftovers of any release can have changed.
@@ -110,6 +113,7 @@ impl ReleaseReplicator {
             data_dir: data_dir.to_owned(),
             places: Semaphore::new(AT_ONCE),
             callers: WaitingDownloaders::default(),
+            wakeups: FollowerWakeups::default(),
             claims: Mutex::default(),
             has_tidied: Notify::new(),
             repositories: RwLock::default(),
@@ -129,8 +133,17 @@ impl ReleaseReplicator {
         self.is_closed.send_replace(true);
     }
 
-    /// Follows the records, with one job for each release. Without releases, it never wakes.
-    pub(crate) async fn run(self: Arc<Self>) {
+    /// Follows the records. Without releases, it never wakes.
+    async fn run(self: Arc<Self>) {
+        tokio::select! {
+            biased;
+            () = self.wakeups.run(&self.consensus) => {}
+            () = Arc::clone(&self).replicate() => {}
+        }
+    }
+
+    /// Runs one job for each release that has changed.
+    async fn replicate(self: Arc<Self>) {
         let mut changes = self.consensus.release_changes();
         let mut jobs = FuturesUnordered::new();
         // For each release: the state that its latest job has begun with, and the number of failed

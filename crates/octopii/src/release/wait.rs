@@ -13,9 +13,13 @@ use super::delay::Delay;
 use super::handle::{ReleaseSnapshot, Releases};
 use super::status::{self, RollbackState};
 
-/// Interval in which [`Releases::wait`] reads the followers, and the number of those that its error
-/// names.
+/// Shortest interval in which [`Releases::wait`] reads the followers.
 const POLL: Duration = Duration::from_millis(100);
+
+/// The interval grows with the size of the answer, so that a wait puts the same load on its member.
+const POLL_PER_FOLLOWER: Duration = Duration::from_millis(1);
+
+/// Number of followers that an error names.
 const MAX_NAMED: usize = 100;
 
 /// Why a wait has not succeeded.
@@ -51,10 +55,12 @@ impl Releases {
     ) -> Result<usize, Status> {
         let executor = self.client.executor();
         let end = self.client.executor().deadline(limit);
+        let mut pause = POLL;
         loop {
             let is_late = executor.now() >= end;
             match self.read(name, None, true).await {
                 Ok((snapshot, view)) => {
+                    pause = POLL.max(POLL_PER_FOLLOWER * view.stored.followers.len() as u32);
                     match judge(&snapshot, version, &view.stored.followers, followers) {
                         Ok(()) => return Ok(view.stored.followers.len()),
                         Err(UnmetWaitReason { error, is_final }) if is_final || is_late => {
@@ -75,7 +81,8 @@ impl Releases {
                 }
                 Err(_) => {}
             }
-            if let Some(error) = executor.timeout(POLL, self.ended()).await {
+            let left = end.saturating_duration_since(executor.now());
+            if let Some(error) = executor.timeout(pause.min(left), self.ended()).await {
                 return Err(error);
             }
         }

@@ -411,19 +411,61 @@ fn observe(
         release.ledger.good = current;
     }
     if release.ledger.giving_turns().is_some() {
-        if let ObservationTrigger::Report { replaces } = trigger {
-            release.ledger.tracking.track_stops(&follower.report, replaces);
-        }
-        let mut followers = followers(state, name)?;
-        followers.retain(|other| other.lease != follower.lease);
-        followers.push(follower);
-        release.advance(&followers, state.revision());
+        let others = match trigger {
+            ObservationTrigger::Report { replaces } => {
+                release.ledger.tracking.track_stops(&follower.report, replaces);
+                deciding_followers(state, &release, &follower)?
+            }
+            ObservationTrigger::LeaseEnd => followers(state, name)?,
+        };
+        let advance = |mut release: ReleaseDraft, mut followers: Vec<FollowerRecord>| {
+            followers.retain(|other| other.lease != follower.lease);
+            followers.push(follower.clone());
+            release.advance(&followers, state.revision());
+            (release, followers)
+        };
+        let (advanced, others) = advance(release.clone(), others);
+        // A member of 0.1.6 looks at the whole fleet, and must get the same state.
+        debug_assert!(advanced == advance(release, followers(state, name)?).0);
+        release = advanced;
         if release.record.moved != before.record.moved && !is_pinned(state) {
-            release.collect(&followers);
+            release.collect(&others);
         }
     }
-    // Each change wakes all followers.
     if release == before { Ok(()) } else { store(state, &before, release) }
+}
+
+/// Returns the followers that decide the next step, after a report of `changed`.
+///
+/// Earlier steps have drawn their conclusions from all other followers. So while one follower holds
+/// up the rollout, that follower and the current batch give the same result as the whole fleet. The
+/// fleet is then read only once for each batch.
+fn deciding_followers(
+    state: &StateView,
+    release: &ReleaseDraft,
+    changed: &FollowerRecord,
+) -> io::Result<Vec<FollowerRecord>> {
+    let name = &release.record.name;
+    let Some(rollout) = release.steady_rollout(changed) else { return followers(state, name) };
+    let mut batch = Vec::new();
+    for key in &rollout.turns {
+        batch.extend(follower(state, &follower_key(name, *key))?);
+    }
+    if rollout.waits_for(changed) || batch.iter().any(|it| rollout.waits_for(it)) {
+        return Ok(batch);
+    }
+
+    let mut fleet = Vec::new();
+    let prefix = followers_key(name);
+    for entry in state.range(&prefix, KeyRange::prefix(&prefix).end.as_deref()) {
+        let other = FollowerRecord::decode(&entry?.1)?;
+        if rollout.waits_for(&other) {
+            batch.push(other);
+            return Ok(batch);
+        }
+        fleet.push(other);
+    }
+    Ok(fleet)
 }
 
 /// Returns the name of the release, if this is the key of a follower.

@@ -121,6 +121,19 @@ impl ReleaseDraft {
         self.ledger.rollout.as_ref().is_some_and(|it| it.state == RolloutState::Running)
     }
 
+    /// Returns the running rollout, if the `changed` follower can neither end it nor change where
+    /// its rollback would end. Both of these depend on the whole fleet.
+    pub(super) fn steady_rollout(&self, changed: &FollowerRecord) -> Option<&RolloutRecord> {
+        let tracking = &self.ledger.tracking;
+        let knows_way_back = tracking.before == self.record.head || tracking.has_tried_head;
+        let rollout = self.ledger.rollout.as_ref()?;
+        let is_steady = self.is_rolling_out()
+            && tracking.rollback.is_none()
+            && knows_way_back
+            && rollout.failure_of(changed).is_none();
+        is_steady.then_some(rollout)
+    }
+
     /// Takes the next step of an open rollout or a rollback, after a change of its `followers`.
     pub(super) fn advance(&mut self, followers: &[FollowerRecord], revision: u64) {
         self.advance_rollback(followers, revision);

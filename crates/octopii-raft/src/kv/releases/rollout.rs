@@ -94,6 +94,16 @@ impl RolloutRecord {
         RolloutDecision::Continues
     }
 
+    /// Returns whether no further batch can begin before this follower has reported again.
+    pub(super) fn waits_for(&self, follower: &FollowerRecord) -> bool {
+        let is_due = match self.standing_of(follower) {
+            FollowerPhase::Busy => true,
+            FollowerPhase::Ready => self.turns.contains(&follower.report.key()),
+            FollowerPhase::Switched | FollowerPhase::Failed => false,
+        };
+        is_due && takes_turns(follower)
+    }
+
     pub(super) fn end(&mut self, state: RolloutState, revision: u64) {
         self.state = state;
         self.ended = revision;
@@ -131,7 +141,7 @@ impl RolloutRecord {
         follower.report.has_stopped && follower.detail.is_some() && !has_taken
     }
 
-    fn failure_of(&self, follower: &FollowerRecord) -> Option<String> {
+    pub(super) fn failure_of(&self, follower: &FollowerRecord) -> Option<String> {
         let report = &follower.report;
         if self.standing_of(follower) == FollowerPhase::Failed {
             return Some(format!(
@@ -147,7 +157,11 @@ impl RolloutRecord {
 
 /// Returns the running followers that can wait for a turn. Old logs have others too.
 pub(super) fn participants(followers: &[FollowerRecord]) -> impl Iterator<Item = &FollowerRecord> {
-    followers.iter().filter(|it| it.progress.is_some() && !it.report.has_stopped)
+    followers.iter().filter(|it| takes_turns(it))
+}
+
+fn takes_turns(follower: &FollowerRecord) -> bool {
+    follower.progress.is_some() && !follower.report.has_stopped
 }
 
 fn failed(reason: &str) -> RolloutDecision {

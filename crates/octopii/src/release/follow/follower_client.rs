@@ -5,7 +5,7 @@ use octopii_files::internal::releases::{DeploySite, is_transient};
 use octopii_raft::internal::releases::{
     Change, FollowerActivity, FollowerDetail, FollowerPhase, FollowerProgress, FollowerReport,
 };
-use octopii_rpc::{Code, Status};
+use octopii_rpc::{Code, Metadata, Status};
 use octopii_transfer::display_path;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -14,6 +14,7 @@ use super::orders::FollowerOrders;
 use super::{Follow, FollowEvent, RETRY};
 use crate::client::deny_if_revoked;
 use crate::release::handle::{RENEWAL, ReleaseSnapshot, Releases};
+use crate::release::known_orders::ReleaseOrders;
 use crate::release::protocol::View;
 
 /// What a follower says about itself.
@@ -73,11 +74,13 @@ impl<'a> FollowerClient<'a> {
         let Follow { releases: own, name, runs_once, on_event, .. } = self.follow;
         let key = (own.client.endpoint.node_id(), id);
         let mut failures = 0;
+        let mut known = Metadata::new();
         loop {
             let changed = orders.borrow().as_ref().map(|orders| orders.record.changed);
             // A majority of the nodes must call a client revoked. Members that it cannot reach, as
             // behind a forwarded port, would prevent that.
-            let releases = if failures % 2 == 1 { own.clone() } else { self.releases() };
+            let mut releases = if failures % 2 == 1 { own.clone() } else { self.releases() };
+            releases.client.metadata = known.clone();
             let read = releases.read(name, changed, false).await.map_err(deny_if_revoked);
             let (snapshot, view) = match read.and_then(require_turns) {
                 Ok(read) => read,
@@ -103,6 +106,11 @@ impl<'a> FollowerClient<'a> {
                 return error;
             }
             self.learn_members(&view);
+            let split = ReleaseOrders::new(snapshot.record.clone(), snapshot.ledger.clone());
+            known = match split.and_then(|split| split.known_to(key.0, id).to_metadata()) {
+                Ok(known) => known,
+                Err(error) => return error,
+            };
             let now = FollowerOrders::new(snapshot, key);
             orders.send_if_modified(|latest| latest.replace(now.clone()) != Some(now));
         }

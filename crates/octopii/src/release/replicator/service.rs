@@ -9,10 +9,12 @@ use octopii_files::internal::releases::{
 use octopii_raft::internal::releases::{Change, check_name};
 use octopii_raft::{Consensus, ConsensusError};
 use octopii_rpc::{Code, Context, Status};
-use octopii_transport::Right;
 use octopii_transport::internal::RUNS_OLDER_VERSION;
+use octopii_transport::{NodeId, Right};
 
 use super::ReleaseReplicator;
+use super::wakeups::read_orders;
+use crate::release::known_orders::KnownOrders;
 use crate::release::protocol::{
     ARCHIVE, Demand, EXAMINE, FullView, ROOM, Read, UPDATE, View, WORK, Work,
 };
@@ -76,7 +78,8 @@ impl ReleaseReplicator {
             Some(name) => context.rights.check_release(name, false)?,
             None => context.rights.check_release_list()?,
         }
-        let mut view = self.view(read).await.map_err(|status| explain(&self.consensus, status))?;
+        let mut view =
+            self.view(context, read).await.map_err(|status| explain(&self.consensus, status))?;
         let can_read = |name: &str| context.rights.check_release(name, false).is_ok();
         view.stored.records.retain(|record| can_read(&record.name));
         view.stored.ledgers.retain(|name, _| can_read(name));
@@ -84,18 +87,19 @@ impl ReleaseReplicator {
         Ok(view)
     }
 
-    async fn view(&self, Read { name, known, has_followers }: Read) -> Result<View, Status> {
+    async fn view(&self, context: &Context, read: Read) -> Result<View, Status> {
+        let Read { name, known, has_followers } = read;
         let consensus = &self.consensus;
         let name = name.as_deref();
         name.map(check_name).transpose().map_err(|why| Status::new(Code::InvalidArgument, why))?;
-        let mut changes = consensus.release_changes();
+        let orders = KnownOrders::of_request(&context.metadata)?;
         let waiting = async {
-            while let Some(known) = known
-                && let Ok((_, records)) = consensus.stored_releases(name).await
-                // A member that lags behind waits too. The linearizable read follows in any case.
-                && records.first().map_or(known == 0, |record| record.changed <= known)
-                && changes.changed().await.is_ok()
-            {}
+            if let Some(known) = known {
+                self.until_changed(name, known).await;
+            }
+            if let Some(orders) = orders {
+                self.until_concerned(name, context.peer.node_id, orders).await;
+            }
         };
         let mut is_closed = self.is_closed.subscribe();
         tokio::select! {
@@ -113,6 +117,26 @@ impl ReleaseReplicator {
                 .members,
             stored,
         })
+    }
+
+    /// Waits until the record has changed after the revision `known`. A member that lags behind
+    /// waits too. The linearizable read that follows reports any error.
+    async fn until_changed(&self, name: Option<&str>, known: u64) {
+        let mut changes = self.consensus.release_changes();
+        while let Ok((_, records)) = self.consensus.stored_releases(name).await
+            && records.first().map_or(known == 0, |record| record.changed <= known)
+            && changes.changed().await.is_ok()
+        {}
+    }
+
+    /// Waits until the orders of a follower of `node` differ from the `known` ones.
+    async fn until_concerned(&self, name: Option<&str>, node: NodeId, known: KnownOrders) {
+        let mut waiting = self.wakeups.register(known.follower);
+        while let Ok(orders) = read_orders(&self.consensus, name).await
+            && orders.values().any(|orders| orders.known_to(node, known.follower) == known)
+        {
+            waiting.woken().await;
+        }
     }
 
     async fn work(

@@ -483,3 +483,29 @@ async fn interrupted_hook_runs_again_when_the_rollout_is_taken_back() {
     })
     .await;
 }
+
+/// Returns the bytes that the member sends to each of `count` followers that switch one by one.
+async fn bytes_for_each_follower(count: usize) -> u64 {
+    let mut bytes = 0;
+    run(1, async |world| {
+        let sent = || world.nodes[0].connections().iter().map(|it| it.bytes_sent).sum::<u64>();
+        let rollout = async |_| {
+            let before = sent();
+            let begun = tokio::time::Instant::now();
+            roll_out(world, "next", batches(1)).await;
+            eventually("the last turn", async || served(world, count) == vec!["next"; count]).await;
+            bytes = (sent() - before) / count as u64;
+            assert!(begun.elapsed() < Duration::from_secs(4), "a follower has missed its turn");
+        };
+        Hooks::default().beside(world, count, rollout).await;
+    })
+    .await;
+    bytes
+}
+
+#[simulated]
+async fn turn_wakes_only_the_followers_that_it_concerns() {
+    let few = bytes_for_each_follower(2).await;
+    let many = bytes_for_each_follower(12).await;
+    assert!(2 * many < 3 * few, "{few} bytes among few followers, and {many} among many");
+}
