@@ -5,6 +5,7 @@ pub(crate) mod context;
 mod differences;
 pub(crate) mod distribute;
 pub(crate) mod relayed_content;
+mod shared_blocks;
 pub(crate) mod supplier_plan;
 pub(crate) mod unfinished;
 mod uplink;

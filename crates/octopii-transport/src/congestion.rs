@@ -30,7 +30,6 @@ use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics};
 use quinn_proto::RttEstimator;
 
 use crate::Congestion;
-use crate::internal::Tunnels;
 use crate::socket::jumbo::PeerDistance;
 use crate::socket::tunnels::{DatagramPath, PathSwitch, SelectedPath, SentTotals};
 use acks::{AckWindowBypass, ArrivalCounter};
@@ -347,9 +346,11 @@ impl Controller for PathController {
 
     fn window(&self) -> u64 {
         let mut window = self.window.get();
-        if self.window.is_in_tunnel {
+        if self.window.is_in_tunnel
+            && let Some(switch) = &self.factory.switch
+        {
             // A tunnel loses nothing, so only the window keeps its queue short.
-            window = window.min(Tunnels::WINDOW as u64);
+            window = window.min(switch.tunnel_window());
         }
         // Such a probe can be larger than the window of a slow link.
         window += self.factory.switch.as_ref().map_or(0, |switch| switch.dropped_probe());

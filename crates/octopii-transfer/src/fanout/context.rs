@@ -12,13 +12,14 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::TransferError;
 use crate::fanout::block_digests::BlockDigests;
+use crate::fanout::shared_blocks::SharedBlocks;
 use crate::fanout::supplier_plan::{PlannedSupplier, SupplierPlan};
 use crate::peer_address::PeerAddress;
 use crate::protocol::relay::{BlockChecksum, RelayKey};
 use crate::protocol::{MAX_BLOCK, RepairSpan, ResumePoint};
 use crate::sender::block_source::StoredSource;
 use crate::sender::difference::SearchMemoryClaim;
-use crate::sender::encoding::Block;
+use crate::sender::encoding::{Block, CompressorPool};
 use crate::shared::SharedServiceState;
 
 /// Block size of relayed chunks. Each receiver in a chain adds a delay of one block, so blocks are
@@ -36,6 +37,8 @@ pub(super) struct DistributionContext {
     pub(super) stored: StoredSource,
     pub(super) memory_claim: SearchMemoryClaim,
     pub(super) digests: Arc<BlockDigests>,
+    pub(super) compressor_pool: Arc<CompressorPool>,
+    blocks: SharedBlocks,
     hashing: Mutex<Vec<AbortOnDropHandle<()>>>,
     pub(super) peers: Vec<RelayPeer>,
     plan: Mutex<SupplierPlan>,
@@ -87,6 +90,8 @@ impl DistributionContext {
             block_size,
             stored,
             digests: Arc::new(BlockDigests::new(size, block_size)),
+            compressor_pool: Arc::default(),
+            blocks: SharedBlocks::default(),
             hashing: Mutex::default(),
             plan: Mutex::new(SupplierPlan::new(peers.len(), size, block_size)),
             peers: peers
@@ -145,11 +150,12 @@ impl DistributionContext {
     ) -> Result<Block, TransferError> {
         let source = Arc::clone(&self.stored.source);
         let BlockChecksum { offset, len, prefix } = block;
+        let entry = self.blocks.entry(offset, len);
         let reading = move || {
             let content = match is_repair {
                 // The source can have changed since it was hashed. This call checks that.
                 true => source.reread(RepairSpan { offset, len }),
-                false => source.content_at(offset, len as usize),
+                false => entry.get_or_read(|| source.content_at(offset, len as usize)),
             }?;
             Ok::<_, TransferError>(Block::new(offset, content, prefix))
         };

@@ -20,11 +20,15 @@ use crate::protocol::{Acceptance, OfferBody, RepairSpan, Tag, WORTHWHILE};
 use crate::receiver::relay::assembler::MAX_NEEDS;
 use crate::sender::content::{ContentFuture, FeedItem, MessageFeed, OutgoingContent};
 use crate::sender::difference::DifferenceEncoder;
-use crate::sender::encoding::Block;
+use crate::sender::encoding::{Block, CompressorPool};
 use crate::{FailureCode, TransferError};
 
 /// Maximum number of blocks that the sender vouches for ahead of the verified content.
 const AHEAD: u64 = 1024;
+
+/// Bytes that can be on their way from the sender to all receivers together, plus one block for
+/// each. Receivers that cannot reach each other all get their content from the sender.
+const IN_TRANSIT: u64 = 64 << 20;
 
 /// Maximum number of times that a receiver can report the same block as damaged. After the first
 /// time, the sender supplies this block itself.
@@ -225,6 +229,14 @@ impl MessageFeed for RelayFeed {
             let _ = self.changes.changed().await;
             self.changes.mark_changed();
         })
+    }
+
+    fn compressor_pool(&self) -> Arc<CompressorPool> {
+        Arc::clone(&self.context.compressor_pool)
+    }
+
+    fn share_of_memory(&self) -> u64 {
+        IN_TRANSIT / self.context.plan().heads().count().max(1) as u64
     }
 }
 

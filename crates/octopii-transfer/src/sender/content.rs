@@ -1,12 +1,14 @@
 //! Content of a transfer, as a [`SendSession`](super::session::SendSession) needs it.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use octopii_transport::NodeId;
 use tokio::sync::watch;
 
 use crate::protocol::{Acceptance, OfferBody, RepairSpan, Tag};
-use crate::sender::encoding::Block;
+use crate::sender::encoding::{Block, CompressorPool};
 use crate::{Digest, TransferError};
 
 /// Size and digest of the whole content.
@@ -76,6 +78,16 @@ pub(crate) trait MessageFeed: Send {
     /// Cancel-safe.
     fn redirected(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
+    }
+
+    /// Returns the unverified bytes beyond which the next block waits, to save the sender's memory.
+    fn share_of_memory(&self) -> u64 {
+        u64::MAX
+    }
+
+    /// Returns the memory for compressing the blocks.
+    fn compressor_pool(&self) -> Arc<CompressorPool> {
+        Arc::default()
     }
 }
 

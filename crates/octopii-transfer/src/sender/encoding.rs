@@ -4,16 +4,23 @@
 //! [`BlockCompressor`] then selects the smaller encoding for a receiver that decompresses. Blocks
 //! can also refer to an older version: see `difference.rs`.
 
+use std::fmt;
 use std::num::NonZeroU64;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use octopii_transport::{Connection, Executor};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use crate::Digest;
 use crate::protocol;
-use crate::protocol::blocks::compression::Compressor;
+use crate::protocol::blocks::compression::{Compressor, CompressorMemory};
 use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::blocks::zero_pages::ZeroPageMap;
+
+/// Number of blocks of one content that are compressed at the same time, for different receivers.
+const COMPRESSIONS_AT_ONCE: usize = 4;
 
 /// A block of content, with the digest of the whole content up to its end.
 #[derive(Debug, Clone)]
@@ -112,12 +119,35 @@ pub(crate) struct BlockCompressor {
     /// `None` without compression, and while a blocking thread uses it.
     compressor: Option<Compressor>,
     rate_limit: Option<NonZeroU64>,
+    pool: Arc<CompressorPool>,
+}
+
+/// Lends memory to the compressors for all receivers of one content. Each would need megabytes.
+pub(crate) struct CompressorPool {
+    places: Semaphore,
+    free: Mutex<Vec<CompressorMemory>>,
+}
+
+impl Default for CompressorPool {
+    fn default() -> Self {
+        Self { places: Semaphore::new(COMPRESSIONS_AT_ONCE), free: Mutex::default() }
+    }
+}
+
+impl fmt::Debug for CompressorPool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("CompressorPool(_)")
+    }
 }
 
 impl BlockCompressor {
     /// Without a level, or without memory for a compressor, all blocks stay as they are.
-    pub(crate) fn new(level: Option<i32>, rate_limit: Option<NonZeroU64>) -> Self {
-        Self { compressor: level.and_then(Compressor::new), rate_limit }
+    pub(crate) fn new(
+        level: Option<i32>,
+        rate_limit: Option<NonZeroU64>,
+        pool: Arc<CompressorPool>,
+    ) -> Self {
+        Self { compressor: level.and_then(Compressor::new), rate_limit, pool }
     }
 
     /// Returns the block in the encoding to send. Not cancel-safe.
@@ -135,8 +165,17 @@ impl BlockCompressor {
             len > 0 && (compressor.tune(len, connection, self.rate_limit) || is_cheap)
         };
         let Some(mut compressor) = self.compressor.take_if(pays) else { return block };
+
+        // No error is possible, because nothing closes the semaphore.
+        let _place = self.pool.places.acquire().await;
+        let pool = Arc::clone(&self.pool);
         let compressing = move || {
-            block.compress(&mut compressor);
+            let lent = pool.free.lock().pop().or_else(CompressorMemory::new);
+            if let Some(lent) = lent {
+                let unused = std::mem::replace(&mut compressor.memory, lent);
+                block.compress(&mut compressor);
+                pool.free.lock().push(std::mem::replace(&mut compressor.memory, unused));
+            }
             (Some(compressor), block)
         };
         (self.compressor, block) = executor.blocking(compressing).await;

@@ -31,6 +31,13 @@ pub use self::switch::{DatagramPath, SentTotals};
 pub(crate) use self::switch::{MOVABLE_MTU, PathSwitch, SelectedPath};
 use super::{DatagramSocket, canonical};
 
+/// Unacknowledged bytes of all tunnels that share their window. Each of these bytes can wait in the
+/// queue of its tunnel.
+const SHARED_WINDOW: usize = 4 * Tunnels::WINDOW;
+
+/// The smallest share has room for four datagrams, because a peer acknowledges every second one.
+const MIN_WINDOW: usize = 4 * Tunnels::MAX_DATAGRAM as usize;
+
 /// Tunnels, such as ssh connections, that replace UDP for individual peers. Clones refer to the
 /// same tunnels.
 ///
@@ -57,6 +64,22 @@ struct TunnelsState {
     /// Wakes the endpoint.
     receiver: Option<Waker>,
     has_received_udp: bool,
+    shares_window: bool,
+}
+
+impl TunnelsState {
+    /// Divides [`SHARED_WINDOW`] among the tunnels that carry their datagrams.
+    fn divide_window(&self) {
+        if !self.shares_window {
+            return;
+        }
+        let is_in_use = |it: &&Tunnel| !it.has_ended && !it.switch.path().is_udp();
+        let in_use = self.tunnels.values().filter(is_in_use).count();
+        let window = (SHARED_WINDOW / in_use.max(1)).clamp(MIN_WINDOW, Tunnels::WINDOW);
+        for tunnel in self.tunnels.values() {
+            tunnel.switch.set_tunnel_window(window);
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -90,6 +113,12 @@ impl Tunnels {
 
     /// Maximum number of unacknowledged bytes of a connection in a tunnel.
     pub const WINDOW: usize = 6 << 20;
+
+    /// Returns tunnels whose windows shrink with their number, for a sender with many hosts.
+    #[doc(hidden)]
+    pub fn with_shared_window() -> Self {
+        Self(Arc::new(Mutex::new(TunnelsState { shares_window: true, ..TunnelsState::default() })))
+    }
 
     /// Uses `socket` for the peer at `addr` from now on. The peer needs a tunnel for the other end.
     ///
@@ -137,7 +166,7 @@ impl Tunnels {
         let tunnel = Tunnel {
             socket,
             signal: signal.clone(),
-            switch: Arc::new(PathSwitch::new(path)),
+            switch: Arc::new(PathSwitch::new(path, Self::WINDOW)),
             public_addr: Some(addr),
             has_ended: false,
         };
@@ -145,6 +174,7 @@ impl Tunnels {
         let mut state = self.0.lock();
         state.udp_sources.retain(|_, owner| *owner != addr);
         let _replaced = state.tunnels.insert(addr, tunnel);
+        state.divide_window();
         // Dropping a socket can wake its signal, which needs the lock.
         drop(state);
         signal.wake();
@@ -158,6 +188,7 @@ impl Tunnels {
         }
         if let Some(switch) = self.switch(addr) {
             switch.set(path);
+            self.0.lock().divide_window();
         }
     }
 
@@ -185,9 +216,11 @@ impl Tunnels {
     /// Notes that the peer is gone, so a closing endpoint does not wait for it.
     #[doc(hidden)]
     pub fn mark_ended(&self, addr: SocketAddr) {
-        if let Some(tunnel) = self.0.lock().tunnels.get_mut(&canonical(addr)) {
+        let mut state = self.0.lock();
+        if let Some(tunnel) = state.tunnels.get_mut(&canonical(addr)) {
             tunnel.has_ended = true;
         }
+        state.divide_window();
     }
 
     /// Returns the probes that arrive with `token` from now on.
@@ -240,4 +273,28 @@ pub(crate) fn carried_address() -> SocketAddr {
 /// Returns whether `addr` is a [`carried_address`].
 pub(crate) fn is_carried(addr: SocketAddr) -> bool {
     canonical(addr).ip().is_multicast()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::socket::pipe::Pipe;
+
+    #[test]
+    fn only_tunnels_in_use_take_a_share_of_the_window() {
+        let tunnels = Tunnels::with_shared_window();
+        let addr = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        let window = || tunnels.switch(addr(1)).unwrap().tunnel_window() as usize;
+        for port in 1..=100 {
+            tunnels.open(addr(port), Arc::new(Pipe::default()));
+        }
+        assert_eq!(window(), SHARED_WINDOW / 100);
+
+        for port in 51..=100 {
+            tunnels.set_path(addr(port), DatagramPath::Udp(addr(1000 + port)));
+        }
+        assert_eq!(window(), SHARED_WINDOW / 50);
+        (2..=50).for_each(|port| tunnels.mark_ended(addr(port)));
+        assert_eq!(window(), Tunnels::WINDOW);
+    }
 }

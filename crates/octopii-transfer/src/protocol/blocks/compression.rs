@@ -31,11 +31,23 @@ const WORTH: usize = 32;
 
 /// Compressor for the blocks of one transfer.
 pub(crate) struct Compressor {
-    context: CCtx<'static>,
+    pub(crate) memory: CompressorMemory,
     level: i32,
     /// Present if the level is automatic.
     tuner: Option<CompressionTuner>,
+}
+
+/// What a compressor works in. It grows with its first use, and no frame depends on earlier ones.
+pub(crate) struct CompressorMemory {
+    context: CCtx<'static>,
     scratch: Vec<u8>,
+}
+
+impl CompressorMemory {
+    /// Returns `None` if there is no memory.
+    pub(crate) fn new() -> Option<Self> {
+        Some(Self { context: CCtx::try_create()?, scratch: Vec::new() })
+    }
 }
 
 impl Compressor {
@@ -43,12 +55,7 @@ impl Compressor {
     /// highest.
     pub(crate) fn new(level: i32) -> Option<Self> {
         let tuner = (level == AUTOMATIC).then(CompressionTuner::new);
-        Some(Self {
-            context: CCtx::try_create()?,
-            level: level.max(*LEVELS.start()),
-            tuner,
-            scratch: Vec::new(),
-        })
+        Some(Self { memory: CompressorMemory::new()?, level: level.max(*LEVELS.start()), tuner })
     }
 
     /// Selects the level for the next `len` bytes on this connection. Returns whether compressing
@@ -69,12 +76,13 @@ impl Compressor {
     /// Compresses the content into one frame. Returns `None` if that saves too little.
     pub(crate) fn compress(&mut self, content: &[u8]) -> Option<Bytes> {
         let room = content.len().checked_sub(content.len() / WORTH + 1)?;
-        if self.scratch.len() < room {
-            self.scratch.resize(room, 0);
+        let CompressorMemory { context, scratch } = &mut self.memory;
+        if scratch.len() < room {
+            scratch.resize(room, 0);
         }
-        let room = &mut self.scratch[..room];
+        let room = &mut scratch[..room];
         // An error means that the frame does not fit.
-        let (len, took) = measure(|| self.context.compress(room, content, self.level).ok());
+        let (len, took) = measure(|| context.compress(room, content, self.level).ok());
         if let Some(tuner) = &mut self.tuner {
             tuner.record(self.level, content.len(), len.unwrap_or(content.len()), took);
         }

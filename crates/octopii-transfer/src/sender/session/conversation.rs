@@ -291,7 +291,8 @@ impl SendSession {
     ) -> Result<Infallible, TransferError> {
         let mut pace = RateLimiter::new(self.plan.rate_limit);
         let mut transit = BlocksInTransit::new(self.verified.subscribe());
-        let mut compressor = BlockCompressor::new(level, self.plan.rate_limit);
+        let mut compressor =
+            BlockCompressor::new(level, self.plan.rate_limit, feed.compressor_pool());
         let mut next = None;
         let mut gathered = Vec::new();
         let mut due = Instant::now();
@@ -305,9 +306,10 @@ impl SendSession {
                     }
                 }
                 if let Some(FeedItem::Block(block)) = &next {
+                    let share = feed.share_of_memory();
                     tokio::select! {
                         biased;
-                        () = transit.room(block.offset, connection) => {}
+                        () = transit.room(block.offset, share, connection) => {}
                         // A receiver that waits for an earlier block makes no room. The block is
                         // still sent, because the feed counts on its digest.
                         () = feed.redirected() => {}

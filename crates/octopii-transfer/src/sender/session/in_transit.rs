@@ -42,8 +42,9 @@ impl BlocksInTransit {
         self.bytes += len;
     }
 
-    /// Waits until the block at `offset` can be sent. Cancel-safe.
-    pub(crate) async fn room(&mut self, offset: u64, connection: &Connection) {
+    /// Waits until the block at `offset` can be sent, and at most `share` bytes are in transit.
+    /// Cancel-safe.
+    pub(crate) async fn room(&mut self, offset: u64, share: u64, connection: &Connection) {
         // The receiver has dropped blocks that it requests again.
         while let Some((_, len)) = self.blocks.pop_back_if(|(end, _)| *end > offset) {
             self.bytes -= len;
@@ -52,10 +53,9 @@ impl BlocksInTransit {
             self.remove_verified();
             // One window is in flight, and another one waits to be sent. A receiver that reports
             // rarely needs enough content until its next report.
-            if self.bytes <= AT_RECEIVER
-                || self.bytes <= self.limit(connection.stats().congestion_window)
-                || self.verified.changed().await.is_err()
-            {
+            let fits_path = self.bytes <= AT_RECEIVER
+                || self.bytes <= self.limit(connection.stats().congestion_window);
+            if (fits_path && self.bytes <= share) || self.verified.changed().await.is_err() {
                 return;
             }
         }

@@ -52,6 +52,8 @@ pub(crate) struct PathSwitch {
     state: Mutex<PathSwitchState>,
     /// Size of the latest probe of MTU discovery that the socket has dropped.
     dropped_probe: AtomicU64,
+    /// Maximum number of unacknowledged bytes in the tunnel.
+    tunnel_window: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -83,14 +85,23 @@ impl SelectedPath {
 }
 
 impl PathSwitch {
-    pub(crate) fn new(path: DatagramPath) -> Self {
+    pub(crate) fn new(path: DatagramPath, tunnel_window: usize) -> Self {
         let position = SelectedPath { path, moved_at: None };
         let state = Mutex::new(PathSwitchState {
             position,
             sent: SentTotals::default(),
             proven_mtu: QUIC_MIN_MTU,
         });
-        Self { state, dropped_probe: AtomicU64::new(0) }
+        let tunnel_window = AtomicU64::new(tunnel_window as u64);
+        Self { state, dropped_probe: AtomicU64::new(0), tunnel_window }
+    }
+
+    pub(crate) fn tunnel_window(&self) -> u64 {
+        self.tunnel_window.load(Relaxed)
+    }
+
+    pub(super) fn set_tunnel_window(&self, bytes: usize) {
+        self.tunnel_window.store(bytes as u64, Relaxed);
     }
 
     pub(crate) fn path(&self) -> DatagramPath {
