@@ -117,6 +117,7 @@ fn over_ssh(
         retries,
         is_watch: transfer.is_some_and(|args| args.watch),
         is_stream: false,
+        revisits_hosts: false,
     }
 }
 

@@ -20,7 +20,7 @@ use futures_util::{FutureExt, StreamExt};
 use octopii_ssh::internal::{Error, ErrorKind, STOPPED_AT_START, StopSignal};
 use octopii_transfer::internal::WORTH_A_CHAIN;
 use octopii_transfer::{TransferError, display_path};
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use self::held_entries::HeldEntries;
@@ -44,6 +44,13 @@ pub(crate) const NOT_EVERYWHERE: &str = "did not reach all peers";
 
 /// Time for a transfer to report its result after its node has shut down.
 const LAST_RESULT: Duration = Duration::from_millis(250);
+
+/// Time for which a host that has everything keeps its login, while others can fetch from it.
+const RELAY_GRACE: Duration = Duration::from_secs(5);
+
+/// Separate transfers each read their own copy of an item. If these copies would have this number
+/// of bytes in all, the peers share one transfer.
+const MAX_SEPARATE_COPIES: u64 = 64 << 20;
 
 /// A peer that shares the transfer of an item.
 struct GroupMember {
@@ -73,8 +80,12 @@ pub(crate) struct Scheduler<'a> {
     pub(crate) on_counted: &'a dyn Fn(usize, &Outcome),
     /// Gets it earlier, even if that of an item before it never comes.
     pub(crate) on_recorded: &'a dyn Fn(usize, &Outcome),
+    /// Gets each peer that the items need no longer.
+    pub(crate) on_done: &'a dyn Fn(&Peer),
     pub(crate) ledger: RefCell<OutcomeLedger<'a>>,
     grouper: DestinationGrouper<GroupMember>,
+    /// For each peer, has a receiver for each of its transfers that still runs for any peer.
+    relaying: Vec<watch::Sender<()>>,
     locks: OwnLocks,
     /// Holds at most one group for each peer.
     due: mpsc::UnboundedSender<TransferGroup>,
@@ -94,7 +105,8 @@ pub(crate) async fn send(
     earlier: Vec<Vec<Outcome>>,
     stop: &mut StopSignal,
 ) -> Result<(), Error> {
-    let scheduler = Scheduler::new(job, to.to_vec());
+    let mut scheduler = Scheduler::new(job, to.to_vec());
+    scheduler.on_done = &Peer::release;
     scheduler.ledger.borrow_mut().replay(&earlier);
     let summary = scheduler.run_until(stop).await?;
 
@@ -124,8 +136,10 @@ impl<'a> Scheduler<'a> {
             others: Vec::new(),
             on_counted: &|_, _| {},
             on_recorded: &|_, _| {},
+            on_done: &|_| {},
             ledger: RefCell::new(OutcomeLedger::new(job.plan, names)),
             grouper: DestinationGrouper::new(peers.len(), job.plan.options.quorum()),
+            relaying: peers.iter().map(|_| watch::Sender::new(())).collect(),
             peers,
             locks: OwnLocks::default(),
             due,
@@ -227,11 +241,18 @@ impl<'a> Scheduler<'a> {
             self.copy_items(at).await;
         }
         self.grouper.leave(at);
+
+        if timeout(RELAY_GRACE, self.relaying[at].closed()).await.is_err() {
+            tracing::debug!("slower peers can lose their supplier");
+        }
+        (self.on_done)(&self.peers[at]);
     }
 
     async fn copy_items(&self, at: usize) {
         let name = self.peers[at].name();
         let lane = Lane::new(self, at);
+        let mut deadline = None;
+        let mut is_dead = false;
         while !self.is_stopping.get() {
             let next = self.ledger.borrow().next_item(at);
             let Some(item) = self.job.plan.items.get(next) else { return };
@@ -239,8 +260,13 @@ impl<'a> Scheduler<'a> {
                 self.record(at, next, Outcome::failed(item, &name, Cause::Unusable, error));
                 continue;
             }
-            if self.ledger.borrow().has_only_unreachable_left() {
-                let error = Error::unreachable("not tried, because no peer answers");
+            // Each further item would wait for the same silence as the latest one.
+            if let Some((addr, deadline)) = deadline.take() {
+                is_dead = !self.peers[at].answers_by(self.job.node, addr, deadline).await;
+            }
+            if is_dead || self.ledger.borrow().has_only_unreachable_left() {
+                let who = if is_dead { "the peer does not answer" } else { "no peer answers" };
+                let error = Error::unreachable(format!("not tried, because {who}"));
                 self.record(at, next, Outcome::failed(item, &name, Cause::NotTried, &error));
                 continue;
             }
@@ -252,7 +278,11 @@ impl<'a> Scheduler<'a> {
                 continue;
             }
             match self.peers[at].resolve(self.job.node).await {
-                Ok(addr) => lane.advance(next, &(name.clone(), addr)).await,
+                Ok(addr) => {
+                    let executor = self.job.node.executor();
+                    deadline = item.options.timeout().map(|limit| (addr, executor.deadline(limit)));
+                    lane.advance(next, &(name.clone(), addr)).await;
+                }
                 Err(error) => self.record(at, next, Outcome::of_error(item, &name, error.into())),
             }
         }
@@ -318,9 +348,10 @@ impl<'a> Scheduler<'a> {
         if self.peers.len() == 1 || item.options.dry_run() {
             return false;
         }
+        let large = WORTH_A_CHAIN.min(MAX_SEPARATE_COPIES / self.peers.len() as u64);
         match item.kind {
-            ItemKind::Directory => item.size.is_none(),
-            ItemKind::File => item.options.quorum().is_some() || item.size >= Some(WORTH_A_CHAIN),
+            ItemKind::Directory => item.size.is_none_or(|size| size >= large),
+            ItemKind::File => item.options.quorum().is_some() || item.size >= Some(large),
             _ => false,
         }
     }
@@ -339,9 +370,14 @@ impl<'a> Scheduler<'a> {
     async fn copy_with_group(&self, TransferGroup { item, members }: TransferGroup) {
         let source = &self.job.plan.items[item];
         let peers: Vec<_> = members.iter().map(|member| member.peer.clone()).collect();
+        let relaying = members.iter().map(|member| self.relaying[member.at].subscribe());
+        let relaying = RefCell::new(Vec::from_iter(relaying));
         let members = RefCell::new(members.into_iter().enumerate().collect::<BTreeMap<_, _>>());
         let record = |position, outcome: Outcome| {
             let Some(member) = members.borrow_mut().remove(&position) else { return };
+            if members.borrow().is_empty() {
+                relaying.borrow_mut().clear();
+            }
             let is_sent_directory = source.is_directory() && source.landing.is_none();
             if is_sent_directory && outcome.cause == Some(Cause::Busy) {
                 // An error means that the job has stopped.

@@ -1,5 +1,7 @@
 //! `octopii get`: finds the items at each source, and lets a scheduler copy them.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::pin::pin;
 
@@ -66,15 +68,7 @@ impl<'a> FetchJob<'a> {
     ) -> LocalBoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             let stop = stop.0.shared();
-            let fetch = |at| self.fetch_group(at, planner, StopSignal(stop.clone().boxed()));
-            let mut parts = Vec::new();
-            if self.is_by_host {
-                parts = join_all((0..self.groups.len()).map(fetch)).await;
-            } else {
-                for at in 0..self.groups.len() {
-                    parts.push(fetch(at).await);
-                }
-            }
+            let parts = self.fetch_groups(planner, &|| StopSignal(stop.clone().boxed())).await;
 
             let mut summary = Summary::default();
             for (group, part) in self.groups.iter().zip(&parts) {
@@ -87,6 +81,33 @@ impl<'a> FetchJob<'a> {
             summary.check("sources failed")?;
             summary.check_differences(self.reporting)
         })
+    }
+
+    /// Returns the result of each group. Releases each host after its last group.
+    async fn fetch_groups(
+        &self,
+        planner: &impl FetchPlanner,
+        stop: &dyn Fn() -> StopSignal,
+    ) -> Vec<Result<Summary, Error>> {
+        let unfinished = RefCell::new(BTreeSet::from_iter(0..self.groups.len()));
+        let fetch = async |at: usize| {
+            let part = self.fetch_group(at, planner, stop()).await;
+            let peer = &self.groups[at].peer;
+            let mut unfinished = unfinished.borrow_mut();
+            unfinished.remove(&at);
+            if !unfinished.iter().any(|other| self.groups[*other].peer.is_same_host(peer)) {
+                peer.release();
+            }
+            part
+        };
+        if self.is_by_host {
+            return join_all((0..self.groups.len()).map(fetch)).await;
+        }
+        let mut parts = Vec::new();
+        for at in 0..self.groups.len() {
+            parts.push(fetch(at).await);
+        }
+        parts
     }
 
     /// Fails if the group has failed as a whole.

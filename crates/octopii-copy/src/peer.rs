@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use octopii_files::internal::{FileNode, HEAD_START};
 use octopii_ssh::internal::{PeerName, RemoteHost, SILENCE, Session};
 use octopii_transfer::TransferPlan;
-use octopii_transport::{Address, ConnectError};
+use octopii_transport::{Address, ConnectError, Health, PeerStats};
 use tokio::time::{Instant, timeout_at};
 
 use crate::report::Reached;
@@ -83,8 +83,19 @@ impl Peer {
         matches!(self, Self::Host(_))
     }
 
+    pub(crate) fn is_same_host(&self, other: &Self) -> bool {
+        matches!((self, other), (Self::Host(a), Self::Host(b)) if a.target() == b.target())
+    }
+
     pub(crate) fn is_reached(&self) -> bool {
         !matches!(self, Self::Host(host) if host.addr().is_none())
+    }
+
+    /// Notes that the job is done with the peer, so that a waiting host can have its place.
+    pub(crate) fn release(&self) {
+        if let Self::Host(host) = self {
+            host.release();
+        }
     }
 
     /// Returns the number of remote sides that the job has reached. A node has none.
@@ -112,6 +123,25 @@ impl Peer {
         {
             host.restore().await;
         }
+    }
+
+    /// Returns false if the peer at `addr` is silent or lost, and still is at the `deadline`. A node
+    /// is dialled by its next transfer, so only a host is waited for.
+    pub(crate) async fn answers_by(
+        &self,
+        node: &FileNode,
+        addr: SocketAddr,
+        deadline: Instant,
+    ) -> bool {
+        let Self::Host(host) = self else {
+            let is_heard = |it: &PeerStats| it.remote == addr && it.health != Health::Silent;
+            return Instant::now() < deadline || node.connections().iter().any(is_heard);
+        };
+        let returning = async {
+            host.until_heard_or_lost().await;
+            self.restore().await;
+        };
+        timeout_at(deadline, returning).await.is_ok()
     }
 
     /// Returns the address. That of a host name can change between two items.

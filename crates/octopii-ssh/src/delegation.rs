@@ -71,7 +71,13 @@ impl Delegation {
             retries: config.retries,
             is_watch: config.is_watch,
             is_stream: false,
+            revisits_hosts: false,
         }
+    }
+
+    /// Returns the number of destinations to which the command can log in at the same time.
+    pub(crate) fn hosts_at_once(&self) -> usize {
+        self.config.hosts_at_once
     }
 
     /// Returns the certificate and the key of the source host.

@@ -3,6 +3,7 @@
 pub(super) mod authority;
 pub(super) mod backoff;
 pub(super) mod bootstrap;
+mod capacity;
 pub(super) mod completion;
 mod installer;
 mod queue;
@@ -114,6 +115,8 @@ pub struct SessionPlan {
     pub is_watch: bool,
     /// Whether the content comes from a pipe, which can be silent for long.
     pub is_stream: bool,
+    /// Whether the job works with one host after the other, and returns to an earlier one.
+    pub revisits_hosts: bool,
 }
 
 /// Logs in to the hosts of one command.
@@ -563,8 +566,11 @@ impl FailedStart {
 }
 
 fn explain_start(error: &io::Error) -> Error {
-    let lacks_descriptors = Errno::from_io_error(error) == Some(Errno::MFILE);
-    let advice = if lacks_descriptors { "; raise `ulimit -n`, or name fewer hosts" } else { "" };
+    let advice = match Errno::from_io_error(error) {
+        Some(Errno::MFILE) => "; raise `ulimit -n`",
+        Some(Errno::AGAIN) => "; raise the limit of processes, such as `ulimit -u`",
+        _ => "",
+    };
     Error::failed(format!("cannot run ssh: {error}{advice}"))
 }
 

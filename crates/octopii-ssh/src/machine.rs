@@ -6,6 +6,7 @@ mod process_names;
 pub(crate) mod processes;
 pub(crate) mod questions;
 pub(crate) mod real;
+pub(crate) mod resources;
 pub(crate) mod ssh;
 
 use std::io;
@@ -18,6 +19,7 @@ use octopii_transport::Executor;
 use octopii_transport::internal::BulkRoute;
 
 use self::login::{LoginOptions, LoginProgram};
+use self::resources::Resources;
 
 /// The machine of one process. The simulator has another implementation than
 /// `this_machine`.
@@ -36,6 +38,12 @@ pub trait Machine: Send + Sync {
 
     /// Returns whether this process can bind a UDP socket to `addr`.
     fn can_bind(&self, addr: SocketAddr) -> bool;
+
+    /// Returns what this process can still take, after it has tried to make room for this number
+    /// of files.
+    fn free_resources(&self, _wanted_files: u64) -> Resources {
+        Resources::UNLIMITED
+    }
 
     /// Returns the variable `SSH_CONNECTION` of this process.
     fn ssh_connection(&self) -> Option<String>;

@@ -51,6 +51,8 @@ struct SessionSetup {
     port: u16,
     /// One for each host.
     requests: Vec<Request>,
+    /// Maximum number of hosts that are logged in at the same time.
+    at_once: usize,
     login_method: LoginMethod,
 }
 
@@ -78,6 +80,9 @@ impl Session {
     }
 
     /// Like [`open`](Self::open), but waits for no login.
+    ///
+    /// The hosts that exceed the limits of the system wait, in their order, until the job has
+    /// [released](RemoteHost::release) earlier ones.
     pub fn start<'a>(
         executor: &'a Executor,
         hosts: &'a SessionPlan,
@@ -85,6 +90,7 @@ impl Session {
         prepare: &'a dyn Fn(FileNodeBuilder) -> FileNodeBuilder,
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
+            let at_once = hosts.hosts_at_once()?;
             let authority = SessionAuthority::generate()?;
             let client = node_id("client", rustix::system::uname().nodename().to_bytes());
             let identity = authority.issue(client)?;
@@ -95,6 +101,7 @@ impl Session {
                 identity,
                 port: 0,
                 requests,
+                at_once,
                 login_method: LoginMethod::Own(Box::new(logins)),
             };
             Self::connect(executor, hosts, setup, events, prepare).await
@@ -114,9 +121,13 @@ impl Session {
             let request = |index| hosts.request(index, String::new(), identity.node_id());
             let requests = (0..hosts.paths.len()).map(request).collect();
 
-            let login_method = LoginMethod::ThroughCommand(delegation.clone());
-            let setup =
-                SessionSetup { identity, port: delegation.free_port(), requests, login_method };
+            let setup = SessionSetup {
+                identity,
+                port: delegation.free_port(),
+                requests,
+                at_once: delegation.hosts_at_once(),
+                login_method: LoginMethod::ThroughCommand(delegation.clone()),
+            };
             Self::connect(executor, &hosts, setup, events, &|builder| builder).await
         })
     }
@@ -128,13 +139,13 @@ impl Session {
         events: EventCallback,
         prepare: &dyn Fn(FileNodeBuilder) -> FileNodeBuilder,
     ) -> Result<Self, Error> {
-        let SessionSetup { identity, port, requests, login_method } = setup;
+        let SessionSetup { identity, port, requests, at_once, login_method } = setup;
 
         // A host name selects both address families.
         let mut bind =
             client_bind_address(&["localhost:1".parse::<Address>().map_err(Error::failed)?]);
         bind.set_port(port);
-        let tunnels = Tunnels::default();
+        let tunnels = Tunnels::with_shared_window();
         let network = NodeNetworkConfig {
             machine: &*hosts.machine,
             bind,
@@ -163,8 +174,9 @@ impl Session {
             events,
             may_log_in_again: hosts.retries > 0,
             is_watch: hosts.is_watch,
-            has_one_host: hosts.paths.len() == 1,
+            hosts: hosts.paths.len(),
             chooses_first,
+            admitted: watch::Sender::new(at_once),
             phase: watch::Sender::new(SessionPhase::Running),
         });
 

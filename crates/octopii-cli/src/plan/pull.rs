@@ -115,6 +115,13 @@ impl FetchPlan {
             plan.check_path_of_copy(&source)?;
             plan.add(typed, source);
         }
+
+        for (at, route) in plan.routes.iter_mut().enumerate() {
+            if let Route::Hosts(hosts) = route {
+                let visits = plan.groups.iter().filter(|group| group.route == at).count();
+                hosts.revisits_hosts = !args.by_host && visits > hosts.paths.len();
+            }
+        }
         Ok(plan)
     }
 

@@ -20,6 +20,8 @@ mod landing;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod libraries;
 mod losses;
+#[cfg(target_os = "linux")]
+mod many_hosts;
 mod mistakes;
 #[cfg(target_os = "linux")]
 mod mounts;

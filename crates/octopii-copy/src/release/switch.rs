@@ -22,6 +22,9 @@ use crate::plan::ReleaseOptions;
 
 const DURING_SWITCH: &str = "stopped during the switch; repeat the command to complete the switch";
 
+const OVERDUE: &str = "has not answered within --hook-timeout plus --timeout, so it is unknown \
+    which version of the release it is on";
+
 /// Pause before a host is asked again for the result of its switch.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -168,7 +171,7 @@ impl<'a> HostRollout<'a> {
             self.while_restarting(host, is_urgent, switching).await
         };
         // A host that returns during a rollback must not switch first.
-        let result = self.across_logins(target, call, || self.is_rolling_back()).await;
+        let result = self.call_within_limits(target, call, || self.is_rolling_back()).await;
 
         match &result {
             Ok(has_switched) => self.report_success(host, *has_switched),
@@ -207,9 +210,9 @@ impl<'a> HostRollout<'a> {
             }
             self.while_restarting(host, is_broken, self.sender.go_back(host.addr, way)).await
         };
-        let mut result = self.across_logins(target, &call, || false).await;
+        let mut result = self.call_within_limits(target, &call, || false).await;
         while result.is_err() && self.returns_in_time(target).await {
-            result = self.across_logins(target, &call, || false).await;
+            result = self.call_within_limits(target, &call, || false).await;
         }
 
         if let Err(error) = result {
@@ -258,6 +261,34 @@ impl<'a> HostRollout<'a> {
             Some(result) => result,
             None => call.await,
         }
+    }
+
+    /// Like [`across_logins`](Self::across_logins), but gives up on a host that stays silent for
+    /// the user's timeout after its command must have ended.
+    async fn call_within_limits(
+        &self,
+        target: &SwitchingHost<'_>,
+        call: impl AsyncFn() -> Result<bool, Status>,
+        is_obsolete: impl Fn() -> bool,
+    ) -> Result<bool, Status> {
+        let calling = self.across_logins(target, call, is_obsolete);
+        let Some(limit) = self.job.plan.options.timeout() else { return calling.await };
+        let remote = &target.host.remote;
+        let overdue = async {
+            sleep(self.options.hook_timeout).await;
+            remote.until_silent_for(limit).await;
+        };
+        // A silent host does not count as restarting, so its call can be dropped.
+        tokio::select! {
+            biased;
+            result = calling => return result,
+            () = overdue => {}
+        }
+
+        // A rollback must not wait for the same silence again.
+        target.failed_logins.set(self.retries);
+        remote.abandon(remote.logins()).await;
+        Err(Status::new(Code::Unavailable, OVERDUE))
     }
 
     /// Makes a `call` that lets a host switch, and repeats it after a lost ssh connection, unless

@@ -198,6 +198,7 @@ fn plan_login(
         retries: sender.retries,
         is_watch: false,
         is_stream: false,
+        revisits_hosts: false,
     })
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use tokio::io::DuplexStream;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -55,6 +55,7 @@ impl LoginBroker {
         hosts: &SessionPlan,
         events: EventCallback,
     ) -> Result<Self, Error> {
+        let hosts_at_once = hosts.hosts_at_once()?;
         let authority = SessionAuthority::generate()?;
         let client = node_id("source", source.login().as_bytes());
         // Only one process on a host can have the port, and a destination needs it more.
@@ -62,6 +63,7 @@ impl LoginBroker {
         let config = SourceHostConfig {
             identity: authority.issue(client)?.to_pem(),
             destinations: hosts.paths.iter().cloned().map(Into::into).collect(),
+            hosts_at_once,
             transport: hosts.transport,
             data_port: hosts.data_port,
             source_port: if is_destination { 0 } else { hosts.data_port },
@@ -76,6 +78,7 @@ impl LoginBroker {
         let logins = Arc::new(LoginManager::new(&all, Arc::clone(&events)));
 
         let terms = watch::Sender::default();
+        let places = Arc::new(Semaphore::new(hosts_at_once));
         let mut login_requests = Vec::new();
         let mut destinations = JoinSet::new();
         for host in hosts.paths.iter().cloned().zip(hosts.requests(&authority, client)?) {
@@ -86,9 +89,11 @@ impl LoginBroker {
                 hosts,
                 terms.subscribe(),
             );
+            // The source host asks for the destinations in their order too.
+            let first_place = Arc::clone(&places).try_acquire_owned().ok();
             let (queue, queued) = mpsc::channel(1);
             login_requests.push(queue);
-            destinations.spawn(destination.run(queued));
+            destinations.spawn(destination.run(queued, first_place, Arc::clone(&places)));
         }
 
         Ok(Self {

@@ -10,7 +10,7 @@ use futures_util::future::OptionFuture;
 use octopii_rpc::{Bincode, Codec};
 use octopii_transport::internal::pipe::{self, FrameReader};
 use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader, DuplexStream};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::message::{GrantedLogin, LoginRequest};
@@ -82,23 +82,37 @@ impl DestinationLogins {
         }
     }
 
-    /// Serves the `login_requests` one after the other, until the command ends.
-    pub(super) async fn run(mut self, mut login_requests: mpsc::Receiver<PendingLogin>) {
-        // The first login takes its time beside that of the source host.
+    /// Serves the `login_requests` one after the other, until the command ends. Each login takes
+    /// one of the `places`.
+    pub(super) async fn run(
+        mut self,
+        mut login_requests: mpsc::Receiver<PendingLogin>,
+        first_place: Option<OwnedSemaphorePermit>,
+        places: Arc<Semaphore>,
+    ) {
+        if let Some(_place) = first_place {
+            self.serve_first(&mut login_requests).await;
+        }
+        while let Some((login_request, stream)) = login_requests.recv().await {
+            let Some(_place) = until_end(self.terms.clone(), places.acquire()).await else {
+                return;
+            };
+            self.serve(None, login_request, stream).await;
+        }
+    }
+
+    /// Logs in before the source host asks, so that both logins take their time together.
+    async fn serve_first(&mut self, login_requests: &mut mpsc::Receiver<PendingLogin>) {
         let reaching = self.logins.reach(&self.target);
         let Some(mut first) = until_end(self.terms.clone(), reaching).await else { return };
-        let mut pending = tokio::select! {
+        let pending = tokio::select! {
             pending = login_requests.recv() => pending,
             never = keep_waiting(first.as_mut().ok()) => match never {},
         };
 
-        let mut first = Some(first);
-        while let Some((login_request, stream)) = pending {
-            self.serve(first.take(), login_request, stream).await;
-            pending = login_requests.recv().await;
-        }
-
-        if let Some(Ok(IdleLogin { process, channel, .. })) = first {
+        if let Some((login_request, stream)) = pending {
+            self.serve(Some(first), login_request, stream).await;
+        } else if let Ok(IdleLogin { process, channel, .. }) = first {
             drop(channel);
             process.end().await;
         }

@@ -20,6 +20,8 @@ pub(super) struct SourceHostConfig {
     /// Certificate and key of the source host, in PEM.
     pub(super) identity: String,
     pub(super) destinations: Vec<PortableHostPath>,
+    /// Maximum number of destinations that are logged in at the same time.
+    pub(super) hosts_at_once: usize,
     pub(super) transport: Transport,
     /// The UDP ports of the destinations and of the source host, or 0 for free ones.
     pub(super) data_port: u16,

@@ -67,6 +67,7 @@ fn plan() -> SessionPlan {
         retries: 0,
         is_watch: false,
         is_stream: false,
+        revisits_hosts: false,
     }
 }
 

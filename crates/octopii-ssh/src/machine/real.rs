@@ -11,6 +11,7 @@ use octopii_transport::internal::BulkRoute;
 use tokio::runtime::Handle;
 
 use super::login::{LoginOptions, LoginProgram};
+use super::resources::Resources;
 use super::ssh::SshCommand;
 use super::{Machine, Superseded, process_names};
 
@@ -40,6 +41,10 @@ impl Machine for RealMachine {
 
     fn can_bind(&self, addr: SocketAddr) -> bool {
         UdpSocket::bind(addr).is_ok()
+    }
+
+    fn free_resources(&self, wanted_files: u64) -> Resources {
+        Resources::free(wanted_files)
     }
 
     fn ssh_connection(&self) -> Option<String> {

@@ -2,10 +2,10 @@
 
 mod dialogue;
 mod messages;
+mod output;
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -14,7 +14,6 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -23,12 +22,13 @@ use tokio::time::timeout;
 
 use self::dialogue::{Dialogue, HelperState, QuestionRelay, TerminalTurns};
 use self::messages::SshMessages;
+use self::output::SharedOutput;
 use super::askpass::AskpassDir;
 use super::login::{
     DropEvidence, LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams,
     Question, QuestionRoute, SshHostConfig,
 };
-use super::questions;
+use super::{questions, resources};
 use crate::protocol::channel;
 use crate::signals::inherited::command_with_inherited_signals;
 
@@ -73,7 +73,7 @@ struct SshProcess {
     running: watch::Receiver<()>,
     runtime: Handle,
     /// Another handle of its standard output. `None` once the host has ended the session.
-    output: Option<OwnedFd>,
+    output: Option<SharedOutput>,
     messages: SshMessages,
     reading: JoinSet<()>,
     helpers: Arc<Mutex<HelperState>>,
@@ -115,6 +115,7 @@ impl LoginProgram for SshCommand {
         };
         channel::enlarge(&stdin);
         channel::enlarge(&stdout);
+        let stdout = SharedOutput::new(stdout);
 
         let messages = SshMessages::new(events);
         let mut reading = JoinSet::new();
@@ -137,7 +138,7 @@ impl LoginProgram for SshCommand {
             is_logged_in: false,
             running: self.running.subscribe(),
             runtime: Handle::current(),
-            output: Some(stdout.as_fd().try_clone_to_owned()?),
+            output: Some(stdout.clone()),
             messages,
             reading,
             helpers,
@@ -185,7 +186,9 @@ impl SshCommand {
     }
 
     fn command(&self, has_own_session: bool) -> std::process::Command {
-        let start = if has_own_session { "exec $(command -v setsid) " } else { "exec " };
+        let limit = resources::inherited_file_limit().map(|limit| format!("ulimit -Sn {limit}; "));
+        let exec = if has_own_session { "exec $(command -v setsid) " } else { "exec " };
+        let start = limit.unwrap_or_default() + exec;
         let line = [start.as_ref(), &*self.options.line, " \"$@\"".as_ref()].join(OsStr::new(""));
         let mut command = command_with_inherited_signals("/bin/sh");
         command.arg("-c").arg(line).arg("sh").env_remove(TICKET_VARIABLE);
@@ -308,9 +311,7 @@ impl SshProcess {
     async fn wait(mut self) -> LoginExit {
         self.dialogue = None;
         let draining = async {
-            let mut output =
-                Receiver::from_owned_fd(self.output.as_ref()?.try_clone().ok()?).ok()?;
-            tokio::io::copy(&mut output, &mut tokio::io::sink()).await.ok()?;
+            tokio::io::copy(self.output.as_mut()?, &mut tokio::io::sink()).await.ok()?;
             // If ssh stays after the end of its output, it carries the sessions of others.
             self.output = None;
             std::future::pending::<Option<()>>().await

@@ -48,7 +48,10 @@ pub(super) struct SessionContext {
     pub(super) events: EventCallback,
     pub(super) may_log_in_again: bool,
     pub(super) is_watch: bool,
-    pub(super) has_one_host: bool,
+    /// Number of hosts of the command.
+    pub(super) hosts: usize,
+    /// Number of hosts, from the first one on, that may log in. Each host that ends admits another.
+    pub(super) admitted: watch::Sender<usize>,
     /// Whether the test of UDP precedes the first connection.
     pub(super) chooses_first: bool,
     pub(super) phase: watch::Sender<SessionPhase>,
@@ -84,13 +87,18 @@ pub(super) struct HostSupervisor {
 }
 
 impl HostSupervisor {
-    /// Runs until the command closes, or no further login is allowed.
+    /// Runs until the command closes, a waiting host gets its place, or no further login is allowed.
     pub(super) async fn run(self) {
         self.log_in_on_request().await;
         self.state.send_modify(|state| state.has_ended = true);
+        self.context.admitted.send_modify(|admitted| *admitted += 1);
     }
 
     async fn log_in_on_request(&self) -> Option<()> {
+        let mut admitted = self.context.admitted.subscribe();
+        let turn = async { drop(admitted.wait_for(|admitted| self.index < *admitted).await) };
+        self.until(SessionPhase::Draining, turn).await?;
+
         let SessionContext { node, tunnels, transport, chooses_first, .. } = &*self.context;
         let mut tunnel =
             Tunnel::new(node.clone(), tunnels.clone(), self.index, *transport, *chooses_first);
@@ -180,7 +188,7 @@ impl HostSupervisor {
     }
 
     fn is_only_host(&self) -> bool {
-        self.context.has_one_host
+        self.context.hosts == 1
     }
 
     fn node(&self) -> &FileNode {
@@ -265,6 +273,17 @@ impl HostSupervisor {
             });
         }
 
+        if error.is_none() {
+            let is_replaced = *self.context.phase.borrow() == SessionPhase::Running;
+            // The job has waited for this host already. Dropping the process ends it.
+            if self.state.borrow().is_silent {
+                return None;
+            }
+            if is_replaced && let Some(addr) = self.addr() {
+                self.node().endpoint().disconnect(addr);
+            }
+        }
+
         let exit = OptionFuture::from(process.map(LoginProcess::end)).await;
         let error = error?;
         if error.kind() == io::ErrorKind::HostUnreachable {
@@ -284,12 +303,22 @@ impl HostSupervisor {
         }
     }
 
-    /// Returns `None` if the command reaches `phase` before `work` ends.
+    /// Waits until the job is done with this host, and another one needs its place.
+    async fn until_replaced(&self) {
+        // No error is possible, because this value holds the sender.
+        drop(self.state.subscribe().wait_for(|state| state.is_released).await);
+        if *self.context.admitted.borrow() >= self.context.hosts {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Returns `None` if the command reaches `phase`, or the host is replaced, before `work` ends.
     async fn until<T>(&self, phase: SessionPhase, work: impl Future<Output = T>) -> Option<T> {
         let mut current = self.context.phase.subscribe();
         tokio::select! {
             biased;
             _ = current.wait_for(|current| *current >= phase) => None,
+            () = self.until_replaced() => None,
             outcome = work => Some(outcome),
         }
     }

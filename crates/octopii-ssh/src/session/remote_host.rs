@@ -2,11 +2,13 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use octopii_transfer::internal::Reconnect;
 use octopii_transport::ConnectError;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::error::Error;
 use crate::paths::address::HostPath;
@@ -39,6 +41,8 @@ pub(crate) struct HostState {
     pub(crate) is_wanted: bool,
     /// Whether the job cannot use the current remote side any more.
     pub(crate) is_abandoned: bool,
+    /// Whether the job is done with the host.
+    pub(crate) is_released: bool,
     /// Whether no further login is possible.
     pub(crate) has_ended: bool,
 }
@@ -110,6 +114,12 @@ impl RemoteHost {
         self.until(|state| !is_alive(state) || state.has_ended).await;
     }
 
+    /// Tells the session that the job is done with the host. If another host waits for a place, the
+    /// session ends the login.
+    pub fn release(&self) {
+        self.state.send_modify(|state| state.is_released = true);
+    }
+
     /// Makes one login if the host is lost, and returns whether it is connected. Concurrent calls
     /// share that login. The pause before it grows with each failure.
     pub async fn restore(&self) -> bool {
@@ -136,12 +146,33 @@ impl RemoteHost {
 
     /// Waits until the host is lost, or has not answered for a few seconds.
     pub async fn until_silent(&self) {
-        self.until(|state| state.is_silent || state.loss.is_some()).await;
+        self.until(HostState::lacks_answer).await;
+    }
+
+    /// Waits while the host is silent, but not lost yet.
+    pub async fn until_heard_or_lost(&self) {
+        self.until(|state| !state.is_silent || state.loss.is_some()).await;
+    }
+
+    /// Waits until the host has stayed silent or lost for this `time`.
+    pub async fn until_silent_for(&self, time: Duration) {
+        loop {
+            self.until_silent().await;
+            if timeout(time, self.until(|state| !state.lacks_answer())).await.is_err() {
+                return;
+            }
+        }
     }
 
     pub(crate) async fn until(&self, is_met: impl FnMut(&HostState) -> bool) {
         // No error is possible, because this value holds the sender.
         drop(self.state.subscribe().wait_for(is_met).await);
+    }
+}
+
+impl HostState {
+    fn lacks_answer(&self) -> bool {
+        self.is_silent || self.loss.is_some()
     }
 }
 

@@ -22,6 +22,7 @@ mod disk;
 mod existing;
 mod files;
 mod fleet;
+mod frozen_hosts;
 mod jobs;
 mod login;
 mod machine;

@@ -28,6 +28,7 @@ pub(super) struct Case {
     pub(super) source_host: Option<HostCase>,
     pub(super) transport: Transport,
     pub(super) has_timeout: bool,
+    pub(super) hook_timeout: Duration,
     /// Set if the user has stopped the same command before, and the sources have then changed.
     pub(super) earlier_attempt: Option<SourceChange>,
     /// Whether another command copies to the first host at the same time.
@@ -95,6 +96,8 @@ pub(super) struct HostCase {
     pub(super) first_login: LoginFate,
     /// The ends of its logins, in their order.
     pub(super) losses: Vec<Loss>,
+    /// Whether it answers nothing after its first loss, and ssh does not notice.
+    pub(super) freezes: bool,
     pub(super) lost_side: LostSide,
 }
 
@@ -147,6 +150,7 @@ impl Case {
             source_host: None,
             transport: if rng.one_in(4) { Transport::Ssh } else { Transport::Auto },
             has_timeout: rng.one_in(2),
+            hook_timeout: Duration::from_secs(300),
             earlier_attempt: None,
             has_rival: rng.one_in(5),
             has_older_copy: false,
@@ -327,6 +331,7 @@ impl HostCase {
             is_locked: false,
             first_login,
             losses,
+            freezes: false,
             lost_side: match rng.below(6) {
                 0 => lingers,
                 1 => LostSide::Unreachable,

@@ -160,7 +160,11 @@ impl Command {
         let host = self.case.all_hosts()[at];
         let number = self.hosts[at].logins.replace(self.hosts[at].logins.get() + 1);
         let is_repeated = number > 0 && host.logs_in();
-        let fate = if is_repeated { LoginFate::Works(6 * host.latency) } else { host.first_login };
+        let fate = match is_repeated {
+            true if host.freezes => LoginFate::HangsBeforeScript,
+            true => LoginFate::Works(6 * host.latency),
+            false => host.first_login,
+        };
 
         let exit = match fate {
             LoginFate::Works(time) => {
@@ -214,6 +218,9 @@ impl Command {
 
         tracing::info!("host {at} loses its login: {loss:?}");
         record.losses.set(record.losses.get() + 1);
+        if host.freezes {
+            login.exit.closed().await;
+        }
         if !loss.is_noticed {
             // The pipes of the host stay open, and nothing more passes.
             std::mem::forget((to_host, from_host));

@@ -220,6 +220,7 @@ fn session_plan(command: &Command, places: &Places) -> SessionPlan {
         retries: if is_watch { u32::MAX } else { RETRIES },
         is_watch,
         is_stream: false,
+        revisits_hosts: false,
     }
 }
 

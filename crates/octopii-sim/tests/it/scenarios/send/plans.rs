@@ -1,7 +1,6 @@
 //! The plans of a case, as `octopii-cli` makes them from what it finds.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use octopii::release::Batch;
 use octopii::transfer::{Existing, TransferPlan};
@@ -30,7 +29,7 @@ pub(super) fn to_send(case: &Case, found: Vec<Vec<Found>>) -> CopyPlan {
         JobKind::Release { batch, .. } => Mode::Release(ReleaseOptions {
             batch: batch.map(Batch::Count),
             undoes_on_failure: true,
-            hook_timeout: Duration::from_secs(300),
+            hook_timeout: case.hook_timeout,
         }),
         JobKind::Watch => Mode::Watch,
         JobKind::Get => unreachable!("the hosts send"),
