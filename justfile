@@ -301,6 +301,11 @@ bench-bad-hosts *jobs: _root (_needs "sshd" "openssh-server") (_needs "ip" "ipro
     cargo build --release -p octopii-cli
     OCTOPII=target/release/octopii crates/octopii-bench/bad-hosts {{jobs}}
 
+# Measure the cost of a copy and of a rollout for 30 and 300 machines, or for other numbers
+bench-growth *machines: (_needs "python3" "python3")
+    cargo build --release -p octopii-cli
+    OCTOPII=target/release/octopii crates/octopii-bench/growth {{machines}}
+
 # Install the programs that the benchmarks compare with, as root
 bench-tools: (_needs "rsync" "rsync") (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "vde_switch" "vde-switch") (_needs "wirefilter" "vde-wirefilter") (_needs "sqlite3" "sqlite3") (_needs "pip" "python3-pip")
     [ -d target/syq/syq-0.7.1.data ] || { pip download -q --no-deps --python-version 3.13.4 -d target/syq syq==0.7.1 \
