@@ -530,7 +530,10 @@ impl Consensus {
             background::handover::before_stop(&inner.leader.operations).await;
             let mut tasks = std::mem::take(&mut *inner.tasks.lock());
             tasks.shutdown().await;
-            shutdown(&inner.raft).await;
+            // The core can wait for a log that lacks a descriptor. Closing the log ends that wait.
+            if tokio::time::timeout(CORE_TIMEOUT, shutdown(&inner.raft)).await.is_err() {
+                tracing::warn!("consensus still waits for its log, which is being closed");
+            }
             inner.machine.close().await;
             // After this time, closing the log completes the write.
             drop(tokio::time::timeout(Duration::from_secs(1), inner.log.flush_committed()).await);
@@ -571,6 +574,9 @@ impl Consensus {
         self.inner.executor.run(future)
     }
 }
+
+/// Time for the core to finish its current write at a shutdown.
+const CORE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const DECISION_POLL: Duration = Duration::from_millis(10);
 

@@ -3,6 +3,12 @@
 use std::io;
 
 use rustix::io::Errno;
+use rustix::process::{Resource, getrlimit};
+
+/// Returns the number of files that this process can have open.
+pub fn open_file_limit() -> usize {
+    getrlimit(Resource::Nofile).current.and_then(|it| it.try_into().ok()).unwrap_or(usize::MAX)
+}
 
 /// Returns whether a call has failed because the process or the system has too many open files.
 /// Such a call has opened nothing, so it has neither written nor synced, and may be repeated.

@@ -7,7 +7,7 @@ pub use crate::content::{
     text_reader,
 };
 pub use crate::copy::copy_content;
-pub use crate::descriptors::lacks_descriptors;
+pub use crate::descriptors::{lacks_descriptors, open_file_limit};
 pub use crate::dir::{NOTE, UNFINISHED_DIR_MODE};
 pub use crate::durable::{
     create_dir_all_durable, read_file, read_private_file, write_file_durable,

@@ -36,7 +36,8 @@
 //!   the segment is used up. The reserve is a sixteenth of the segment, at most 32 KiB. A second
 //!   reserve of the same size serves purges that free a segment.
 //! - **Too many open files:** operations that need a new segment wait for a free descriptor, or
-//!   until the log is closed.
+//!   until the log is closed. Each segment stays open, so the log fails instead if its own segments
+//!   take half of the limit.
 //! - **Failed write or sync:** every pending operation fails with [`Error::Poisoned`] and may or
 //!   may not survive. The log never retries a failed sync. It accepts no operations until it is
 //!   opened again.

@@ -1,7 +1,7 @@
 //! The quotas that `statfs` does not show: those of users, groups and btrfs subvolumes.
 //!
 //! `statfs` itself shows project quotas, and those of ZFS datasets. Only hard limits count, because
-//! writes beyond a soft limit succeed.
+//! writes beyond a soft limit succeed during its grace period.
 
 use std::fs;
 use std::io;

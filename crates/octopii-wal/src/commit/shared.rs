@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use octopii_vfs::LockGuard;
+use octopii_vfs::internal::open_file_limit;
 
 use crate::commit::writer::{FrameNeeds, FramePurpose, SegmentWriter};
 use crate::error::{CommitError, Error};
@@ -268,7 +269,12 @@ impl SharedLog {
         writer: &mut SegmentWriter,
         frame: FrameNeeds,
     ) -> Result<bool, CommitError> {
-        let begun = writer.prepare_space(frame, || self.checkpoint(), &self.closing)?;
+        // Only a purge closes segments, and it would wait behind this frame.
+        let may_wait = || {
+            !self.closing.load(Ordering::Acquire)
+                && self.state().segments.len() < open_file_limit() / 2
+        };
+        let begun = writer.prepare_space(frame, || self.checkpoint(), &may_wait)?;
         let Some((header, file)) = begun else { return Ok(false) };
         self.state().segments.insert(header.sequence, Segment { file, header, has_footer: false });
         self.write_footers()?;

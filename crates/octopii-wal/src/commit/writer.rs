@@ -19,7 +19,6 @@ use crate::format::{PAGE, pages};
 use crate::recovery::{LogPosition, RecoveredSegment};
 use crate::state::Operation;
 use crate::state::spares::SpareFiles;
-use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::thread;
 
 /// Bounds of the step by which a segment grows. Each step doubles the prepared space within these
@@ -151,17 +150,17 @@ impl SegmentWriter {
     /// Ensures that a frame fits into the active segment, and starts a new segment if necessary.
     ///
     /// A new segment begins with the operations of `checkpoint`, which recreate all topics. Returns
-    /// the header and the file of a new segment. Waits for its file descriptor until `closing` is
-    /// set.
+    /// the header and the file of a new segment. Waits for its file descriptor while the log
+    /// `may_wait`.
     pub(crate) fn prepare_space(
         &mut self,
         frame: FrameNeeds,
         checkpoint: impl Fn() -> Vec<Operation>,
-        closing: &AtomicBool,
+        may_wait: &dyn Fn() -> bool,
     ) -> Result<Option<(SegmentHeader, FileHandle)>, CommitError> {
-        match self.try_prepare_space(frame, &checkpoint, closing) {
+        match self.try_prepare_space(frame, &checkpoint, may_wait) {
             Err(CommitError::Full(_)) if self.spares.release(&*self.vfs) => {
-                self.try_prepare_space(frame, &checkpoint, closing)
+                self.try_prepare_space(frame, &checkpoint, may_wait)
             }
             other => other,
         }
@@ -171,7 +170,7 @@ impl SegmentWriter {
         &mut self,
         frame: FrameNeeds,
         checkpoint: &impl Fn() -> Vec<Operation>,
-        closing: &AtomicBool,
+        may_wait: &dyn Fn() -> bool,
     ) -> Result<Option<(SegmentHeader, FileHandle)>, CommitError> {
         let needed = pages(frame::HEADER_LEN as u64 + frame.body);
         let reserve = match frame.purpose {
@@ -191,7 +190,7 @@ impl SegmentWriter {
             // Checkpoints use at most half of the log. Otherwise, moving live entries would free no
             // space, and would never end.
             let limit = least.max((least + 2 * checkpoint_len).min(u64::from(u32::MAX)));
-            self.begin_segment(frame.version, self.segment_size.max(limit), &extent, closing)?;
+            self.begin_segment(frame.version, self.segment_size.max(limit), &extent, may_wait)?;
             self.write_frame(FrameKind::Checkpoint, checkpoint.iter(), |_| {})?;
             begun = self.active.as_ref().map(|a| (a.header, Arc::clone(&a.file)));
         }
@@ -298,7 +297,7 @@ impl SegmentWriter {
         version: u32,
         limit: u64,
         first_extent: &FrameExtent,
-        closing: &AtomicBool,
+        may_wait: &dyn Fn() -> bool,
     ) -> Result<(), CommitError> {
         if limit > u64::from(u32::MAX) {
             return Err(CommitError::Fatal(
@@ -319,7 +318,7 @@ impl SegmentWriter {
             reused: false,
         };
         let path = self.dir.join(file_name(sequence));
-        let active = match self.open_segment(&path, header, limit, first_extent, closing) {
+        let active = match self.open_segment(&path, header, limit, first_extent, may_wait) {
             Ok(active) => active,
             Err(failure) => {
                 if matches!(failure, CommitError::Full(_)) {
@@ -351,13 +350,13 @@ impl SegmentWriter {
         mut header: SegmentHeader,
         limit: u64,
         first_extent: &FrameExtent,
-        closing: &AtomicBool,
+        may_wait: &dyn Fn() -> bool,
     ) -> Result<ActiveSegment, CommitError> {
         let spare = self.spares.take(&*self.vfs, path)?;
         header.reused = spare.is_some();
         let (file, prepared) = match spare {
             Some(spare) => spare,
-            None => match with_descriptor(closing, || self.vfs.open(path, OpenMode::CreateNew)) {
+            None => match with_descriptor(may_wait, || self.vfs.open(path, OpenMode::CreateNew)) {
                 Ok(file) => (file, 0),
                 Err(e) if is_full(&e) => return Err(CommitError::Full(e)),
                 Err(e) => return Err(CommitError::Fatal("create a segment", e)),
@@ -370,7 +369,7 @@ impl SegmentWriter {
             .write_all_at(&header.encode(), 0)
             .map_err(|e| CommitError::Fatal("write", e))?;
         active.file.sync_data().map_err(|e| CommitError::Fatal("sync", e))?;
-        with_descriptor(closing, || self.vfs.sync_dir(&self.dir))
+        with_descriptor(may_wait, || self.vfs.sync_dir(&self.dir))
             .map_err(|e| CommitError::Fatal("sync the directory", e))?;
         Ok(active)
     }
@@ -390,13 +389,16 @@ impl SegmentWriter {
     }
 }
 
-/// Repeats `call` while it lacks a file descriptor, unless the log is closing. A failed open has
+/// Repeats `call` while it lacks a file descriptor, if the log `may_wait`. A failed open has
 /// written nothing, so this repeats no write and no sync.
 #[expect(clippy::disallowed_methods, reason = "no event tells that a descriptor is free")]
-fn with_descriptor<T>(closing: &AtomicBool, call: impl Fn() -> io::Result<T>) -> io::Result<T> {
+fn with_descriptor<T>(
+    may_wait: &dyn Fn() -> bool,
+    call: impl Fn() -> io::Result<T>,
+) -> io::Result<T> {
     loop {
         match call() {
-            Err(e) if lacks_descriptors(&e) && !closing.load(Ordering::Acquire) => {
+            Err(e) if lacks_descriptors(&e) && may_wait() => {
                 thread::sleep(DESCRIPTOR_PAUSE);
             }
             result => return result,

@@ -89,7 +89,7 @@ impl SpareFiles {
         // Reuse the files only if their new names are durable. Otherwise a crash could restore them
         // as segments.
         if vfs.sync_dir(dir).is_err() {
-            self.files.clear();
+            self.release(vfs);
         }
     }
 
