@@ -85,11 +85,17 @@ pub(super) fn marking<T>(
     keyspace: &Keyspace,
     write: impl FnOnce() -> io::Result<T>,
 ) -> io::Result<T> {
+    let store = keyspace.path().ancestors().nth(2).expect("a keyspace is in `keyspaces/`");
+    let marker = manifests::interruption_marker(store);
+    // There was no descriptor to sync the marker when it was set.
+    if RealVfs.metadata(&marker).is_ok() {
+        RealVfs.sync_dir(store)?;
+    }
+
     let result = write();
     if result.as_ref().is_err_and(lacks_descriptors) {
-        let store = keyspace.path().ancestors().nth(2).expect("a keyspace is in `keyspaces/`");
         // Unlike a file, a directory needs no descriptor.
-        RealVfs.create_dir_all(&manifests::interruption_marker(store))?;
+        RealVfs.create_dir_all(&marker)?;
     }
     result
 }
