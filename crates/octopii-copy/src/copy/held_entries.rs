@@ -33,6 +33,11 @@ impl HeldEntries {
         })
     }
 
+    /// Forgets the entries of one item, because its next transfer lists them again.
+    pub(super) fn discard(&self, position: OutputPosition) {
+        self.held.lock().remove(&position);
+    }
+
     /// Reports the entries of one item.
     pub(super) fn report(&self, position: OutputPosition) {
         let entries = self.held.lock().remove(&position);

@@ -291,6 +291,9 @@ impl<'a, 'job> Lane<'a, 'job> {
         // A second transfer would not know what the first one has removed.
         let can_repeat = !is_alone && (item.is_file() || item.options.max_delete().is_none());
         if cause == Some(Cause::Busy) || (cause == Some(Cause::Timeout) && can_repeat) {
+            if item.options.dry_run() {
+                scheduler.held_entries.discard(position);
+            }
             return Remainder::Overload;
         }
         scheduler.record(self.at, at, outcome);
