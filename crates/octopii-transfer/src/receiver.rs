@@ -4,6 +4,7 @@
 pub(crate) mod admission;
 pub(crate) mod delivery;
 pub(crate) mod early_acks;
+pub(crate) mod inodes;
 pub(crate) mod local;
 pub(crate) mod openings;
 pub(crate) mod partial;

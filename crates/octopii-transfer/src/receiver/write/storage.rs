@@ -18,6 +18,7 @@ use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::blocks::zero_pages::{PageRun, ZeroPageMap};
 use crate::protocol::queued::Queued;
 use crate::protocol::relay::RelayEncodings;
+use crate::receiver::inodes::lack_of_inodes;
 use crate::receiver::partial::identity::{PartialIdentity, PartialNaming, for_any_sender};
 use crate::receiver::partial::journal::JournalHeader;
 use crate::receiver::partial::name::PartialName;
@@ -372,6 +373,9 @@ pub(crate) fn reserve_space(
     announced: AnnouncedContent,
     have: u64,
 ) -> Result<bool, TransferError> {
+    if let Some(why) = lack_of_inodes(&*with.vfs, temporary.dir(), with.min_free_space) {
+        return Err(TransferError::storage_full(why));
+    }
     let AnnouncedContent { size: Some(size), stored, .. } = announced else { return Ok(false) };
     if size == 0 {
         return Ok(true);

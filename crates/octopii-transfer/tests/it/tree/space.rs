@@ -119,3 +119,34 @@ async fn holes_need_no_room() {
     let report = a.send_tree(&b).await.unwrap();
     assert_eq!((failures(&report), report.stored), (vec![], 2));
 }
+
+#[derive(Debug)]
+struct FewInodes(AtomicU64);
+
+impl VfsLayer for FewInodes {
+    fn inner(&self) -> &dyn Vfs {
+        &RealVfs
+    }
+
+    fn free_inodes(&self, _: &Path) -> io::Result<u64> {
+        Ok(self.0.load(Ordering::Relaxed))
+    }
+}
+
+#[simulated]
+async fn files_leave_a_reserve_of_inodes() {
+    let disk = Arc::new(FewInodes(AtomicU64::new(1023)));
+    let a = Node::new(1);
+    let b = Node::with(2, disk.clone(), TransferOptions { min_free_space: RESERVE, ..quick() });
+    b.open_trees(|inbox| inbox);
+    put(&a.tree(), "empty", b"");
+    put(&a.tree(), "large", &vec![1; 2 * MIB as usize]);
+
+    let refused = a.transfer.send_tree(b.addr(), a.tree(), tree_plan("tree")).await.unwrap();
+    assert_eq!(refused.failures.len(), 2, "{refused:?}");
+    assert!(refused.failures.iter().all(|it| it.error.message.contains("only 1023 inodes")));
+
+    disk.0.store(1024, Ordering::Relaxed);
+    let sent = a.transfer.send_tree(b.addr(), a.tree(), tree_plan("tree")).await.unwrap();
+    assert_eq!(sent.stored, 2);
+}

@@ -15,6 +15,7 @@ use crate::directory::protocol::{OMITTED_DIGEST, PackedFile};
 use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
 use crate::directory::receiver::target_dir::TargetDir;
+use crate::receiver::inodes::lack_of_inodes;
 use crate::receiver::state::ReceiverState;
 
 /// Disk space that a small file can take beyond its size, for its last block and its name.
@@ -189,11 +190,13 @@ impl FileRequester {
 
     /// Returns the free space of a mount beyond the reserve, in bytes.
     pub(crate) fn room(&self, root: &TargetDir, mount: Option<&Path>) -> Result<u64, EntryFailure> {
-        let free =
-            self.service.vfs.free_space(&root.base_path.join(mount.unwrap_or(Path::new(""))));
-        Ok(free
-            .map_err(failed("checking the free space"))?
-            .saturating_sub(self.service.options.min_free_space))
+        let vfs = &*self.service.vfs;
+        let dir = root.base_path.join(mount.unwrap_or(Path::new("")));
+        let reserve = self.service.options.min_free_space;
+        if let Some(why) = lack_of_inodes(vfs, &dir, reserve) {
+            return Err(EntryFailure::new(FailureReason::StorageFull, why));
+        }
+        Ok(vfs.free_space(&dir).map_err(failed("checking the free space"))?.saturating_sub(reserve))
     }
 
     fn lack_of_space(&self, size: u64, room: u64) -> EntryFailure {
