@@ -78,6 +78,7 @@ impl Source {
     }
 
     /// Returns the path, if the source was created from one.
+    #[doc(hidden)]
     pub fn path(&self) -> Option<&Path> {
         match &self.0 {
             SourceKind::Path(path) | SourceKind::Chunk(ChunkSource::File(path)) => Some(path),

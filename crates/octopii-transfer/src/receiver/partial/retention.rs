@@ -62,12 +62,12 @@ pub(crate) fn sweep(
     spared: &[PartialName],
 ) -> io::Result<SweepResult> {
     let is_file = |name: &OsStr| {
-        vfs.metadata(&dir.join(name)).is_ok_and(|found| found.kind == FileKind::File)
+        if_present(vfs.metadata(&dir.join(name)).map(|found| found.kind == FileKind::File))
     };
     let mut names = BTreeSet::new();
     for name in if_present(list(vfs, dir))? {
         if let Some(partial) = PartialName::parse(&name)
-            && is_file(&name)
+            && is_file(&name)?
         {
             names.insert(partial);
         }

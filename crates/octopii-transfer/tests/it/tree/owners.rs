@@ -72,60 +72,71 @@ async fn record_follows_a_moved_parent() {
     assert_eq!(a.send_tree(&b).await.unwrap().name, Path::new("tree"));
 }
 
-/// Returns the number of owner records, comparisons and locations.
-fn count_records(state: &Path) -> [usize; 3] {
-    let count_below = |dir: &str| {
-        let dir = state.join(dir);
-        names(&dir).iter().map(|name| names(&dir.join(name)).len().max(1)).sum()
-    };
-    [count_below("directories"), names(&state.join("compared")).len(), count_below("locations")]
+/// Returns the number of owner records and of comparisons.
+fn count_records(state: &Path) -> [usize; 2] {
+    ["directories", "compared"].map(|dir| names(&state.join(dir)).len())
+}
+
+/// Makes the known locations `days` old, and adds 512 newer ones of deleted directories.
+fn add_later_jobs(state: &Path, inbox: &Path, days: u64) {
+    let index = state.join("locations").join(&names(&state.join("locations"))[0]);
+    let now = std::time::SystemTime::now();
+    let age = |days: u64| std::time::Duration::from_secs(days * 24 * 3600);
+    let mut parent = Vec::new();
+    for name in names(&index) {
+        parent = fs::read(index.join(&name)).unwrap()[..16].to_vec();
+        fs::File::open(index.join(name)).unwrap().set_modified(now - age(days + 1)).unwrap();
+    }
+    for job in 0..512 {
+        let path = inbox.join(format!("job{job}")).into_os_string().into_encoded_bytes();
+        let file = index.join(job.to_string());
+        fs::write(&file, [parent.clone(), path].concat()).unwrap();
+        fs::File::open(file).unwrap().set_modified(now - age(days)).unwrap();
+    }
 }
 
 #[simulated]
-async fn records_of_deleted_directories_are_removed() {
+async fn only_the_records_of_the_latest_deleted_directories_stay() {
     let (a, state) = (Node::new(1), tempfile::tempdir().unwrap());
     let b = with_state(2, RealVfs::shared(), state.path());
     b.open_trees(|inbox| inbox);
     put(&a.tree(), "f", b"x");
-    let send = async |name| {
-        a.transfer
-            .send_tree(
-                b.addr(),
-                &a.tree(),
-                tree_plan("tree").with(|it| it.set_name(Some(String::from(name)))),
-            )
-            .await
-            .unwrap()
+    let send = async |name: &str| {
+        let plan = tree_plan("tree").with(|it| it.set_name(Some(name.to_owned())));
+        a.transfer.send_tree(b.addr(), &a.tree(), plan).await.unwrap()
     };
-    for name in ["kept", "one", "two"] {
+    for name in ["kept", "deleted"] {
         send(name).await;
     }
 
-    fs::remove_dir_all(b.inbox().join("one")).unwrap();
+    fs::remove_dir_all(b.inbox().join("deleted")).unwrap();
+    fs::rename(b.inbox().join("kept"), b.inbox().join("aside")).unwrap();
     b.transfer.sweep().await;
-    assert_eq!(count_records(state.path()), [2; 3]);
+    assert_eq!(count_records(state.path()), [2; 2]);
 
-    fs::remove_dir_all(b.inbox().join("two")).unwrap();
+    fs::rename(b.inbox().join("aside"), b.inbox().join("kept")).unwrap();
+    add_later_jobs(state.path(), &b.inbox().canonicalize().unwrap(), 100);
     let restarted = with_state(3, RealVfs::shared(), state.path());
     restarted.transfer.receive_trees("tree", TreeInbox::new(b.inbox()));
-    eventually("the sweep at the start", async || count_records(state.path()) == [1; 3]).await;
+    eventually("the sweep at the start", async || count_records(state.path()) == [1; 2]).await;
     assert_eq!(send("kept").await.unchanged, 1);
 }
 
 #[simulated]
-async fn records_of_the_latest_missing_parents_stay() {
-    let (a, state) = (Node::new(1), tempfile::tempdir().unwrap());
-    let b = with_state(2, RealVfs::shared(), state.path());
-    b.transfer.defer_sweeps();
-    fs::create_dir_all(a.tree()).unwrap();
-    for job in 0..130 {
-        b.transfer.receive_trees("tree", TreeInbox::new(b.inbox().join(job.to_string())));
+async fn records_stay_for_90_days_without_their_parent() {
+    for (days, records) in [(80, 1), (100, 0)] {
+        let (a, state) = (Node::new(1), tempfile::tempdir().unwrap());
+        let b = with_state(2, RealVfs::shared(), state.path());
+        b.transfer.defer_sweeps();
+        b.open_trees(|inbox| inbox);
+        put(&a.tree(), "f", b"x");
         a.send_tree(&b).await.unwrap();
-    }
 
-    fs::remove_dir_all(b.inbox()).unwrap();
-    b.transfer.sweep().await;
-    assert_eq!(count_records(state.path()), [128; 3]);
+        add_later_jobs(state.path(), &b.inbox().canonicalize().unwrap(), days);
+        fs::rename(b.inbox(), b.dir.path().join("moved")).unwrap();
+        b.transfer.sweep().await;
+        assert_eq!(count_records(state.path()), [records; 2], "{days}");
+    }
 }
 
 /// The file system can give the new directory the inode of the removed one.

@@ -46,15 +46,17 @@ impl PartialFileSweeper {
     /// deleted ones on its file system.
     pub(crate) fn note_tree(&self, parent: &dyn VfsDir, real_path: &Path) -> io::Result<()> {
         let (device, _) = parent.attributes(Path::new(""))?.id;
-        self.note_receipt(device, Box::new(move |sweeper| sweeper.prune_records(device)));
+        let inbox = real_path.with_file_name("");
+        self.note_receipt(device, Box::new(move |sweeper| sweeper.prune_records(device, &inbox)));
 
         let Some(state_dir) = &self.service.options.state_dir else { return Ok(()) };
         locations::note(&*self.service.vfs, state_dir, device, parent, real_path)
     }
 
-    fn prune_records(&self, device: u64) {
+    fn prune_records(&self, device: u64, inbox: &Path) {
         if let Some(state_dir) = &self.service.options.state_dir {
-            report(state_dir, if_present(locations::prune(&*self.service.vfs, state_dir, device)));
+            let pruned = locations::prune(&*self.service.vfs, state_dir, device, inbox);
+            report(state_dir, if_present(pruned));
         }
     }
 
@@ -71,7 +73,7 @@ impl PartialFileSweeper {
                 report(&dir.join(root), swept);
             }
         }
-        self.prune_records(base.attributes(Path::new(""))?.id.0);
+        self.prune_records(base.attributes(Path::new(""))?.id.0, &dir);
         Ok(())
     }
 

@@ -6,12 +6,11 @@
 //! Only a file system that the receiver uses is examined. Another one can be unplugged, or hang.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use octopii_vfs::internal::read_file;
 use octopii_vfs::{OpenMode, Vfs, VfsDir};
@@ -29,15 +28,22 @@ const MAX_LEN: u64 = 8 << 10;
 /// Number of locations that decide whether all are examined.
 const SAMPLE: usize = 16;
 
-/// Number of missing parents whose records stay. Such a parent can have moved with its content.
-const MAX_MISSING_PARENTS: usize = 128;
+/// Number of missing directories whose records stay, the latest ones. A directory can return from
+/// another name or from the trash, and without its record the next transfer makes a second copy.
+const KEPT: usize = 512;
+
+/// Time after its last transfer in which a directory can have moved with its parent, or be on
+/// another disk with the same mount point.
+const PARENT_MAY_RETURN: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// Where a directory was received.
 struct Location {
     /// The real path of the directory.
     path: PathBuf,
-    /// Tells the parent from a later directory with its path.
+    /// Tells the parent from a later directory with its path. The default without a creation time.
     parent: OriginHash,
+    /// When the directory was last received.
+    noted: SystemTime,
 }
 
 /// Records that the directory with the real `path` is received. `parent` contains it, on `device`.
@@ -48,58 +54,63 @@ pub(crate) fn note(
     parent: &dyn VfsDir,
     path: &Path,
 ) -> io::Result<()> {
-    let bytes = [&identify(parent)?, path.as_os_str().as_bytes()].concat();
+    let mark = directory_mark(parent, Path::new("")).unwrap_or_default();
+    let bytes = [&mark, path.as_os_str().as_bytes()].concat();
     overwrite(vfs, &state_dir.join(index(device)).join(hashed(path)), &bytes)
 }
 
 /// Removes the records of the deleted directories on `device`, if they are a quarter of all. The
 /// cost is therefore that of a sample, or is in proportion to the deleted directories.
-pub(crate) fn prune(vfs: &dyn Vfs, state_dir: &Path, device: u64) -> io::Result<()> {
+///
+/// The receiver stores directories in `inbox`, so the user can have moved them there.
+pub(crate) fn prune(vfs: &dyn Vfs, state_dir: &Path, device: u64, inbox: &Path) -> io::Result<()> {
     let state = &*vfs.open_dir(state_dir)?;
     let index = index(device);
-    let files = state.list(&index)?.map(|name| state_dir.join(&index).join(name));
-    let locations = files.filter_map(|file| Some((Location::read(vfs, &file)?, file)));
+    let names = state.list(&index)?;
+    if names.clone().count() <= KEPT {
+        return Ok(());
+    }
+    let locations =
+        names.filter_map(|name| Location::read(vfs, &state_dir.join(&index).join(name)));
+    let is_deleted = |location: &Location| location.is_deleted(vfs, inbox);
 
     // The names are hashes, so the first ones are a random sample.
-    let sample: Vec<_> = locations.clone().take(SAMPLE).collect();
-    if sample.iter().filter(|(it, _)| it.is_missing(vfs)).count() * 4 < sample.len() {
+    if locations.clone().take(SAMPLE).filter(is_deleted).count() < SAMPLE / 4 {
         return Ok(());
     }
 
-    let mut by_parent: BTreeMap<OriginHash, Vec<(Location, PathBuf)>> = BTreeMap::new();
-    for (location, file) in locations.filter(|(it, _)| it.is_missing(vfs)) {
-        if location.has_parent(vfs) {
+    let mut deleted = Vec::from_iter(locations.filter(is_deleted));
+    deleted.sort_by_key(|location| Reverse(location.noted));
+    for location in deleted.iter().skip(KEPT) {
+        // A transfer can have created it again during the search.
+        if is_missing(vfs, &location.path) {
             location.remove_records(state, &index)?;
-        } else {
-            by_parent.entry(location.parent).or_default().push((location, file));
         }
-    }
-
-    let mut orphans = Vec::from_iter(by_parent.into_values());
-    orphans.sort_by_cached_key(|all| Reverse(all.iter().map(|(_, file)| noted(vfs, file)).max()));
-    for (location, _) in orphans.iter().skip(MAX_MISSING_PARENTS).flatten() {
-        location.remove_records(state, &index)?;
     }
     Ok(())
 }
 
 impl Location {
+    /// Returns `None` if the file is unreadable, so that the records stay.
     fn read(vfs: &dyn Vfs, file: &Path) -> Option<Self> {
         let bytes = read_file(vfs, file, MAX_LEN).ok()?;
         let (parent, path) = bytes.split_first_chunk()?;
-        Some(Self { path: OsStr::from_bytes(path).into(), parent: *parent })
+        let noted = vfs.open(file, OpenMode::Read).and_then(|file| file.modified()).ok()??;
+        Some(Self { path: OsStr::from_bytes(path).into(), parent: *parent, noted })
     }
 
-    /// Behind a directory that cannot be searched, it can still exist.
-    fn is_missing(&self, vfs: &dyn Vfs) -> bool {
-        use io::ErrorKind::{NotADirectory, NotFound};
-        vfs.metadata(&self.path).is_err_and(|e| matches!(e.kind(), NotFound | NotADirectory))
+    fn is_deleted(&self, vfs: &dyn Vfs, inbox: &Path) -> bool {
+        let moved = inbox.join(self.path.file_name().unwrap_or_default());
+        let is_old = self.noted.elapsed().is_ok_and(|age| age > PARENT_MAY_RETURN);
+        is_missing(vfs, &self.path) && is_missing(vfs, &moved) && (is_old || self.has_parent(vfs))
     }
 
     /// Returns whether the path still leads to the directory that has contained it.
     fn has_parent(&self, vfs: &dyn Vfs) -> bool {
-        let Some(parent) = self.path.parent() else { return false };
-        vfs.open_dir(parent).and_then(|dir| identify(&*dir)).is_ok_and(|it| it == self.parent)
+        let Some(Ok(parent)) = self.path.parent().map(|dir| vfs.open_dir(dir)) else {
+            return false;
+        };
+        directory_mark(&*parent, Path::new("")) == Some(self.parent)
     }
 
     /// Removes the location last, so that the next sweep can complete the removal.
@@ -126,13 +137,8 @@ fn index(device: u64) -> PathBuf {
     Path::new(IN_STATE).join(device.to_string())
 }
 
-fn identify(dir: &dyn VfsDir) -> io::Result<OriginHash> {
-    let (device, inode) = dir.attributes(Path::new(""))?.id;
-    let without_creation_time = (u128::from(device) << 64 | u128::from(inode)).to_le_bytes();
-    Ok(directory_mark(dir, Path::new("")).unwrap_or(without_creation_time))
-}
-
-/// Returns when the directory of this location was last received.
-fn noted(vfs: &dyn Vfs, file: &Path) -> Option<SystemTime> {
-    vfs.open(file, OpenMode::Read).and_then(|file| file.modified()).ok()?
+/// Behind a directory that cannot be searched, a path can still exist.
+fn is_missing(vfs: &dyn Vfs, path: &Path) -> bool {
+    use io::ErrorKind::{NotADirectory, NotFound};
+    vfs.metadata(path).is_err_and(|e| matches!(e.kind(), NotFound | NotADirectory))
 }
