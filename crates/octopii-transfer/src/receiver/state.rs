@@ -283,8 +283,15 @@ impl ReceiverState {
             return Ok(share(slot));
         }
         count_wait(self.endpoint.monitor());
-        let slot = self.slots.take(sender, until).await?;
-        slot.map(share).ok_or_else(|| self.queued(sender, false).to_refusal())
+        let since = Instant::now();
+        if let Some(slot) = self.slots.take(sender, until).await? {
+            return Ok(share(slot));
+        }
+
+        // The sender must not give up behind its own transfers, even if none is running now.
+        let mut queued = self.queued(sender, false);
+        queued.is_still_storing |= self.slots.has_served(sender, since);
+        Err(queued.to_refusal())
     }
 
     /// Returns the report for an offer that waits.
