@@ -199,6 +199,7 @@ async fn accept_in_turn(
     let until = shared.executor.deadline(shared.options.idle_timeout);
     let mut slot = None;
     let mut memory_turn = None;
+    let mut has_used_turn = false;
     loop {
         let memory_freed = shared.resources.memory.freed.notified();
         let offered = Arc::clone(offer);
@@ -218,11 +219,15 @@ async fn accept_in_turn(
         place.set(Place::Queue { receiver: Arc::clone(shared), lacks_memory });
         if !lacks_memory {
             slot = Some(shared.wait_for_slot(sender, until).await?);
-        } else if memory_turn.is_none() {
+        } else if memory_turn.is_none() || has_used_turn {
+            // Smaller offers behind this one can fit into the memory that has become free.
+            drop(memory_turn.take());
+            has_used_turn = false;
             count_wait(shared.endpoint.monitor());
             memory_turn = Some(shared.memory_queue.take(sender, until).await?.ok_or(busy)?);
         } else {
             timeout_at(until, memory_freed).await.map_err(|_| busy)?;
+            has_used_turn = true;
         }
     }
 }

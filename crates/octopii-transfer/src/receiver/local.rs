@@ -1,6 +1,7 @@
 //! Receives a chunk from this process, for a sender without a certificate.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
@@ -30,6 +31,10 @@ use crate::{
 /// its aligned copy.
 const BLOCK: usize = 1 << 20;
 
+/// Wait for a slot before the refusal. The queue keeps the position for the next attempt, so
+/// senders with a backlog cannot take every slot.
+const SLOT_WAIT: Duration = Duration::from_secs(1);
+
 /// Content of a chunk. An error ends the transfer.
 pub(crate) type LocalContent = BoxStream<'static, Result<Bytes, Refusal>>;
 
@@ -42,7 +47,8 @@ pub(crate) async fn receive(
 ) -> Result<ReceivedChunk, Refusal> {
     let InstalledPolicy { policy, handler, .. } = shared.policy(&offer.purpose)?;
     let offer = Arc::new(offer);
-    let slot = shared.take_slot(&offer)?;
+    let until = shared.executor.deadline(SLOT_WAIT);
+    let slot = shared.wait_for_slot(offer.peer.node_id, until).await?;
     let shared = shared.holding(&slot);
     let state = Arc::clone(&shared);
     let deciding = Arc::clone(&policy);
