@@ -214,7 +214,7 @@ impl SharedServiceState {
     ) -> Result<SocketAddr, TransferError> {
         let resolved = peer.resolve(&self.endpoint, plan, started).await;
         if let Err(error @ TransferError::Connect(_)) = &resolved {
-            self.turns_at(peer).record_unreachable(error);
+            self.turns_at(peer).record_unreachable(error, plan.retries);
         }
         resolved
     }

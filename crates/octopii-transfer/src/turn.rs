@@ -1,11 +1,11 @@
 //! The turns of this node's transfers at one peer. Chunks and directories follow the same rules.
 //!
 //! Only a few offers at a time wait for the answer of a peer, and the others wait here. A transfer
-//! that the peer has accepted holds no turn. So the peer decides how many run at once, and a
-//! running transfer can wait for a later one.
+//! that the peer has accepted holds no turn. So the peer decides how many run at once, as far
+//! as this process has descriptors for their sources.
 
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use octopii_transport::internal::{InFlight, RequestQueue};
@@ -31,6 +31,8 @@ pub(crate) struct PeerTurns {
     news: Mutex<PeerNews>,
     /// Signals that a transfer has given up because the peer is unreachable.
     unreachable: Notify,
+    /// The retries that the latest such transfer has had.
+    retries_spent: AtomicU32,
     /// Number of pushes that have a file or a directory open for this peer.
     pub(crate) open_sources: AtomicUsize,
 }
@@ -56,6 +58,7 @@ pub(crate) struct SlotWait<'a> {
     pub(crate) peer: &'a PeerTurns,
     pub(crate) patience: Duration,
     pub(crate) since: Instant,
+    pub(crate) retries: u32,
 }
 
 /// Returns the idle timeout, or most of a longer time limit: a refusal says more than a timeout.
@@ -76,6 +79,7 @@ impl PeerTurns {
             requests: RequestQueue::default(),
             news: Mutex::new(PeerNews { served: Instant::now(), obstacle: None }),
             unreachable: Notify::new(),
+            retries_spent: AtomicU32::new(0),
             open_sources: AtomicUsize::new(0),
         }
     }
@@ -111,14 +115,16 @@ impl PeerTurns {
 
     /// Records the error of a transfer that makes no further attempt. If the peer is unreachable,
     /// the transfers that wait for their turn do not try that again.
-    pub(crate) fn record_final(&self, error: &TransferError) {
+    pub(crate) fn record_final(&self, error: &TransferError, retries: u32) {
         if let TransferError::Connect(ConnectError::Unreachable(_)) = error {
-            self.record_unreachable(error);
+            self.record_unreachable(error, retries);
         }
     }
 
-    /// Lets the transfers that wait for their turn fail with this error.
-    pub(crate) fn record_unreachable(&self, error: &TransferError) {
+    /// Lets the transfers that wait for their turn fail with this error, unless they have more
+    /// `retries` than the one that has met it.
+    pub(crate) fn record_unreachable(&self, error: &TransferError, retries: u32) {
+        self.retries_spent.store(retries, Relaxed);
         self.news.lock().obstacle = Some(error.clone());
         self.unreachable.notify_waiters();
     }
@@ -178,7 +184,8 @@ impl<'a> SlotWait<'a> {
                 return obstacle;
             }
             let pause = if left.is_zero() { RECHECK } else { left };
-            is_unreachable = timeout(pause, self.peer.unreachable.notified()).await.is_ok();
+            is_unreachable = timeout(pause, self.peer.unreachable.notified()).await.is_ok()
+                && self.retries <= self.peer.retries_spent.load(Relaxed);
         }
     }
 

@@ -338,11 +338,11 @@ pub(crate) fn exclude(patterns: &Exclude) -> Bytes {
     encode(Tag::Exclude, &[&patterns.as_text().as_bytes()])
 }
 
-/// Encodes an alive message. `works` is whether this side has worked since the last one.
 pub(crate) fn queued(queued: Queued) -> Bytes {
     encode(Tag::Queued, &[&queued.encode()])
 }
 
+/// Encodes an alive message. `works` is whether this side has worked since the last one.
 pub(crate) fn alive(works: bool) -> Bytes {
     encode(Tag::Alive, &[&u8::from(works)])
 }

@@ -129,7 +129,7 @@ pub(crate) async fn send(
     }
     let result = Box::pin(within(&plan, started, sender.run_with_retries(started, since))).await;
     if let Ok(Err(error)) = &result {
-        sender.turns.record_final(error);
+        sender.turns.record_final(error, sender.plan.retries);
     }
     result.map_err(|after| TransferError::Timeout { after, bytes: sender.settled.into_inner() })?
 }
@@ -189,7 +189,12 @@ impl TreeSender {
     /// Makes one attempt. It offers the directory until the receiver has a free slot.
     async fn run_in_turn(&mut self, since: Instant) -> Result<(PathBuf, Digest), TransferError> {
         let turns = Arc::clone(&self.turns);
-        let slot = SlotWait { peer: &turns, patience: patience(&self.plan), since };
+        let slot = SlotWait {
+            peer: &turns,
+            patience: patience(&self.plan),
+            since,
+            retries: self.plan.retries,
+        };
         loop {
             self.spares_copy = self.must_spare_copy().await;
             let executor = &self.shared.executor;

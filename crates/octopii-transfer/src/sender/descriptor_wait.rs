@@ -18,7 +18,8 @@ pub(crate) async fn wait_for_descriptor<T, F: Future<Output = Result<T, Transfer
     plan: &TransferPlan,
     mut open: impl FnMut() -> F,
 ) -> Result<T, TransferError> {
-    let mut left = total_patience(plan);
+    let waited = plan.started.map(|started| executor.now() - started);
+    let mut left = total_patience(plan).saturating_sub(waited.unwrap_or_default());
     let mut failures = 0;
     loop {
         match open().await {

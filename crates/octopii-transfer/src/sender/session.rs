@@ -145,7 +145,7 @@ impl SendSession {
         let attempts = Box::pin(self.run_with_retries(content));
         let result = within(&self.plan, self.started, attempts).await;
         if let Ok(Err(error)) = &result {
-            self.turns.record_final(error);
+            self.turns.record_final(error, self.plan.retries);
         }
         let result = result.unwrap_or_else(|after| {
             content.interrupted();
@@ -199,7 +199,12 @@ impl SendSession {
         let mut since = self.started;
         loop {
             let before = self.verified();
-            let slot = SlotWait { peer: &self.turns, patience: patience(&self.plan), since };
+            let slot = SlotWait {
+                peer: &self.turns,
+                patience: patience(&self.plan),
+                since,
+                retries: self.plan.retries,
+            };
             let outcome = match self.attempt(content, &slot).await {
                 Err(error) if self.may_blame_resumed_content(&error) => {
                     tracing::info!(peer = %self.addr, "cannot resume the transfer: {error}");

@@ -94,7 +94,12 @@ impl SourceTurns {
         });
 
         let patience = total_patience(&plan);
-        let waits = peers.iter().map(|peer| SlotWait { peer, patience, since: started });
+        let waits = peers.iter().map(|peer| SlotWait {
+            peer,
+            patience,
+            since: started,
+            retries: plan.retries,
+        });
         let giving_up = join_all(waits.map(|wait| async move { wait.give_up().await }));
         let waiting = async {
             tokio::select! {

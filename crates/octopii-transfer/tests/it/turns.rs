@@ -271,6 +271,22 @@ async fn waiting_pushes_share_the_wait_for_a_dead_peer() {
 }
 
 #[simulated]
+async fn waiting_pushes_keep_their_retries() {
+    let (sender, late) = (Node::new(1), consumer(2, quick(), Duration::ZERO));
+    let addr = late.addr();
+    let back = Instant::now() + 12 * SECOND;
+    loopback::drop_where(move |_, to, _| to == addr && Instant::now() < back);
+    let file = create_source(&sender, false);
+    let (mut impatient, mut patient) = (JoinSet::new(), JoinSet::new());
+    start_pushes(&mut impatient, &sender, &[addr], &TransferPlan::push(), [&file]);
+    let plan = TransferPlan::push().with(|it| it.set_retries(10));
+    start_pushes(&mut patient, &sender, &[addr], &plan, vec![&file; 80]);
+
+    assert!(impatient.join_all().await.concat()[0].is_err());
+    assert!(patient.join_all().await.concat().iter().all(Result::is_ok));
+}
+
+#[simulated]
 async fn pushes_to_stuck_peers_leave_open_files_to_others() {
     if !has_own_process("turns::pushes_to_stuck_peers_leave_open_files_to_others") {
         return;
@@ -323,7 +339,8 @@ async fn running_pushes_hold_no_turn() {
             Ok(())
         }
     });
-    let sources = vec![create_source(&sender, false); COUNT];
+    // The usual limit of open files allows fewer files at once.
+    let sources = (0..COUNT).map(|_| content(1));
     let mut pushes = JoinSet::new();
     start_pushes(&mut pushes, &sender, &[receiver.addr()], &TransferPlan::push(), sources);
     assert!(pushes.join_all().await.concat().iter().all(Result::is_ok));
