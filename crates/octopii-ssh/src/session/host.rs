@@ -239,6 +239,7 @@ impl HostSupervisor {
             Message::Failed(reason) => Err(io::Error::other(reason)),
             _ => Err(unexpected()),
         });
+        let idling = self.idle_when_released(tunnel.addr);
         let path = PathSelector {
             host: self,
             tunnel,
@@ -252,6 +253,7 @@ impl HostSupervisor {
             tokio::select! {
                 ended = moving => ended.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()),
                 never = self.watch_silence(latest.clone()) => match never {},
+                never = idling => match never {},
                 Err(error) = path.run(SshPinger::new(&pipe, latest)) => error,
                 _ = state.wait_for(|state| state.is_abandoned) => {
                     io::Error::other("the connection for the data has broken")
@@ -301,6 +303,15 @@ impl HostSupervisor {
                 std::mem::replace(&mut state.is_silent, is_silent) != is_silent
             });
         }
+    }
+
+    /// Leaves the window of the tunnel at `addr` to the other hosts, when the job is done with this
+    /// one.
+    async fn idle_when_released(&self, addr: SocketAddr) -> Infallible {
+        // No error is possible, because this value holds the sender.
+        drop(self.state.subscribe().wait_for(|state| state.is_released).await);
+        self.context.tunnels.mark_idle(addr);
+        std::future::pending().await
     }
 
     /// Waits until the job is done with this host, and another one needs its place.

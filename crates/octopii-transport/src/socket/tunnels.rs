@@ -73,7 +73,7 @@ impl TunnelsState {
         if !self.shares_window {
             return;
         }
-        let is_in_use = |it: &&Tunnel| !it.has_ended && !it.switch.path().is_udp();
+        let is_in_use = |it: &&Tunnel| !it.has_ended && !it.is_idle && !it.switch.path().is_udp();
         let in_use = self.tunnels.values().filter(is_in_use).count();
         let window = (SHARED_WINDOW / in_use.max(1)).clamp(MIN_WINDOW, Tunnels::WINDOW);
         for tunnel in self.tunnels.values() {
@@ -90,6 +90,7 @@ struct Tunnel {
     /// Where other nodes can dial the peer.
     public_addr: Option<SocketAddr>,
     has_ended: bool,
+    is_idle: bool,
 }
 
 /// Marks one tunnel as ready.
@@ -169,6 +170,7 @@ impl Tunnels {
             switch: Arc::new(PathSwitch::new(path, Self::WINDOW)),
             public_addr: Some(addr),
             has_ended: false,
+            is_idle: false,
         };
 
         let mut state = self.0.lock();
@@ -219,6 +221,16 @@ impl Tunnels {
         let mut state = self.0.lock();
         if let Some(tunnel) = state.tunnels.get_mut(&canonical(addr)) {
             tunnel.has_ended = true;
+        }
+        state.divide_window();
+    }
+
+    /// Notes that nothing more is sent to the peer, so its tunnel needs no share of the window.
+    #[doc(hidden)]
+    pub fn mark_idle(&self, addr: SocketAddr) {
+        let mut state = self.0.lock();
+        if let Some(tunnel) = state.tunnels.get_mut(&canonical(addr)) {
+            tunnel.is_idle = true;
         }
         state.divide_window();
     }
@@ -294,7 +306,8 @@ mod tests {
             tunnels.set_path(addr(port), DatagramPath::Udp(addr(1000 + port)));
         }
         assert_eq!(window(), SHARED_WINDOW / 50);
-        (2..=50).for_each(|port| tunnels.mark_ended(addr(port)));
+        (2..=25).for_each(|port| tunnels.mark_ended(addr(port)));
+        (26..=50).for_each(|port| tunnels.mark_idle(addr(port)));
         assert_eq!(window(), Tunnels::WINDOW);
     }
 }
