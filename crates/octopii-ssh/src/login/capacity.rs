@@ -29,12 +29,14 @@ impl SessionPlan {
         let files_of_host = LOGIN.files + FILES_OF_TRANSFERS;
         let free = self.machine.free_resources(RESERVE.files + hosts * files_of_host);
         let files = free.files.saturating_sub(RESERVE.files);
-        let by_tasks = free.tasks.saturating_sub(RESERVE.tasks) / LOGIN.tasks;
         let Some(job) = self.job_with_all_hosts() else {
+            let by_tasks = free.tasks.saturating_sub(RESERVE.tasks) / LOGIN.tasks;
             let fitting = (files / files_of_host).min(by_tasks).min(MAX_AT_ONCE);
             return Ok(fitting.clamp(1, hosts) as usize);
         };
 
+        // Only what is certain refuses a job: a jump host is rare, and work can wait for a thread.
+        let by_tasks = free.tasks;
         let by_files = files / LOGIN.files;
         let (fitting, limit) = if by_files <= by_tasks {
             (by_files, "open files (`ulimit -Hn`, `LimitNOFILE`)")
