@@ -20,6 +20,7 @@ use futures_util::{FutureExt, StreamExt};
 use octopii_ssh::internal::{Error, ErrorKind, STOPPED_AT_START, StopSignal};
 use octopii_transfer::internal::WORTH_A_CHAIN;
 use octopii_transfer::{TransferError, display_path};
+use octopii_transport::Executor;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -86,6 +87,8 @@ pub(crate) struct Scheduler<'a> {
     grouper: DestinationGrouper<GroupMember>,
     /// For each peer, has a receiver for each of its transfers that still runs for any peer.
     relaying: Vec<watch::Sender<()>>,
+    /// For each peer, when its latest transfer has begun or succeeded.
+    progressed: Vec<Cell<Instant>>,
     locks: OwnLocks,
     /// Holds at most one group for each peer.
     due: mpsc::UnboundedSender<TransferGroup>,
@@ -140,6 +143,7 @@ impl<'a> Scheduler<'a> {
             ledger: RefCell::new(OutcomeLedger::new(job.plan, names)),
             grouper: DestinationGrouper::new(peers.len(), job.plan.options.quorum()),
             relaying: peers.iter().map(|_| watch::Sender::new(())).collect(),
+            progressed: vec![Cell::new(Instant::now()); peers.len()],
             peers,
             locks: OwnLocks::default(),
             due,
@@ -251,7 +255,7 @@ impl<'a> Scheduler<'a> {
     async fn copy_items(&self, at: usize) {
         let name = self.peers[at].name();
         let lane = Lane::new(self, at);
-        let mut deadline = None;
+        let mut latest = None;
         let mut is_dead = false;
         while !self.is_stopping.get() {
             let next = self.ledger.borrow().next_item(at);
@@ -261,7 +265,8 @@ impl<'a> Scheduler<'a> {
                 continue;
             }
             // Each further item would wait for the same silence as the latest one.
-            if let Some((addr, deadline)) = deadline.take() {
+            if let Some((addr, limit)) = latest.take() {
+                let deadline = Executor::after(self.progressed[at].get(), limit);
                 is_dead = !self.peers[at].answers_by(self.job.node, addr, deadline).await;
             }
             if is_dead || self.ledger.borrow().has_only_unreachable_left() {
@@ -279,8 +284,8 @@ impl<'a> Scheduler<'a> {
             }
             match self.peers[at].resolve(self.job.node).await {
                 Ok(addr) => {
-                    let executor = self.job.node.executor();
-                    deadline = item.options.timeout().map(|limit| (addr, executor.deadline(limit)));
+                    self.progressed[at].set(Instant::now());
+                    latest = item.options.timeout().map(|limit| (addr, limit));
                     lane.advance(next, &(name.clone(), addr)).await;
                 }
                 Err(error) => self.record(at, next, Outcome::of_error(item, &name, error.into())),
@@ -413,6 +418,9 @@ impl<'a> Scheduler<'a> {
         // The stop has caused such an error.
         if self.is_stopping.get() && outcome.cause.is_some() {
             return;
+        }
+        if outcome.cause.is_none() {
+            self.progressed[at].set(Instant::now());
         }
         (self.on_recorded)(item, &outcome);
         self.uncounted.borrow_mut().insert((at, item), outcome);
