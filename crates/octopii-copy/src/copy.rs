@@ -87,7 +87,7 @@ pub(crate) struct Scheduler<'a> {
     grouper: DestinationGrouper<GroupMember>,
     /// For each peer, has a receiver for each of its transfers that still runs for any peer.
     relaying: Vec<watch::Sender<()>>,
-    /// For each peer, when its latest transfer has begun or succeeded.
+    /// For each peer, when its latest run of items, or its latest successful transfer, has begun.
     progressed: Vec<Cell<Instant>>,
     locks: OwnLocks,
     /// Holds at most one group for each peer.
@@ -420,7 +420,9 @@ impl<'a> Scheduler<'a> {
             return;
         }
         if outcome.cause.is_none() {
-            self.progressed[at].set(Instant::now());
+            // A fetch can also succeed after a long wait for the last word of a silent peer.
+            let begun = Instant::now() - Duration::from_secs_f64(outcome.seconds);
+            self.progressed[at].update(|latest| latest.max(begun));
         }
         (self.on_recorded)(item, &outcome);
         self.uncounted.borrow_mut().insert((at, item), outcome);
