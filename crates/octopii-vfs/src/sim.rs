@@ -125,6 +125,9 @@ impl SimDisk {
 
     /// Allows this number of open files beyond those that are open now, or any number. Opening or
     /// locking a further one fails with `EMFILE`. Directories do not count.
+    ///
+    /// Each failure raises the limit by one, as if another thread had closed a file. A simulation
+    /// has only one thread, so a call that blocks until it gets a descriptor would never return.
     pub fn set_spare_descriptors(&self, spare: Option<u64>) {
         let mut state = self.state.lock();
         state.handle_limit = spare.map_or(u64::MAX, |spare| state.open_handles() + spare);

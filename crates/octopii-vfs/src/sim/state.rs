@@ -389,8 +389,12 @@ impl DiskState {
     }
 
     /// Fails if no further handle can be opened.
-    pub(super) fn check_handle_limit(&self) -> io::Result<()> {
-        if self.open_handles() < self.handle_limit { Ok(()) } else { Err(Errno::MFILE.into()) }
+    pub(super) fn check_handle_limit(&mut self) -> io::Result<()> {
+        if self.open_handles() < self.handle_limit {
+            return Ok(());
+        }
+        self.handle_limit += 1;
+        Err(Errno::MFILE.into())
     }
 
     pub(super) fn open_handle(&mut self, ino: Ino) {

@@ -197,9 +197,12 @@ impl<'a> Run<'a> {
     /// Runs without the watchdog, because a leader that cannot write may step down.
     fn take_descriptors(&mut self) {
         let Some(Shortage { member, spare }) = self.world.plan.shortage else { return };
-        self.scenario.disk(member).set_spare_descriptors(Some(spare));
         self.world.enter(Phase::WithoutDescriptors);
-        self.scenario.run_for(open_files::SHORTAGE);
+        // The rest of the process takes each descriptor again that it has closed.
+        for _ in 0..100 {
+            self.scenario.disk(member).set_spare_descriptors(Some(spare));
+            self.scenario.run_for(open_files::SHORTAGE / 100);
+        }
 
         self.scenario.disk(member).set_spare_descriptors(None);
         self.world.enter(Phase::WithDescriptors);
