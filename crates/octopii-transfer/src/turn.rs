@@ -5,7 +5,7 @@
 //! as this process has descriptors for their sources.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use octopii_transport::internal::{InFlight, RequestQueue};
@@ -33,6 +33,7 @@ pub(crate) struct PeerTurns {
     unreachable: Notify,
     /// The retries that the latest such transfer has had.
     retries_spent: AtomicU32,
+    has_accepted: AtomicBool,
     /// Number of pushes that have a file or a directory open for this peer.
     pub(crate) open_sources: AtomicUsize,
 }
@@ -80,6 +81,7 @@ impl PeerTurns {
             news: Mutex::new(PeerNews { served: Instant::now(), obstacle: None }),
             unreachable: Notify::new(),
             retries_spent: AtomicU32::new(0),
+            has_accepted: AtomicBool::new(false),
             open_sources: AtomicUsize::new(0),
         }
     }
@@ -89,8 +91,15 @@ impl PeerTurns {
         self.offers.available_permits() == 0
     }
 
+    /// Returns whether the peer has accepted one of these transfers. Its address is then right, so
+    /// those that have only waited so far use their retries too.
+    pub(crate) fn has_accepted(&self) -> bool {
+        self.has_accepted.load(Relaxed)
+    }
+
     /// Counts a transfer as running until the result is dropped.
     pub(crate) fn accepted(&self) -> AcceptedTransfer<'_> {
+        self.has_accepted.store(true, Relaxed);
         self.record_service();
         AcceptedTransfer { peer: self, _in_flight: self.requests.start() }
     }

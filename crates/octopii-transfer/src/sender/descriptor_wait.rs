@@ -19,7 +19,8 @@ pub(crate) async fn wait_for_descriptor<T, F: Future<Output = Result<T, Transfer
     mut open: impl FnMut() -> F,
 ) -> Result<T, TransferError> {
     let waited = plan.started.map(|started| executor.now() - started);
-    let mut left = total_patience(plan).saturating_sub(waited.unwrap_or_default());
+    let limit = plan.timeout.unwrap_or(Duration::MAX).saturating_sub(waited.unwrap_or_default());
+    let mut left = total_patience(plan).min(limit);
     let mut failures = 0;
     loop {
         match open().await {

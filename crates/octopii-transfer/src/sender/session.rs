@@ -233,7 +233,9 @@ impl SendSession {
             self.turns.record(&error);
             content.interrupted();
             retry.record(
-                content.is_relayed() || self.connected.load(Ordering::Relaxed),
+                content.is_relayed()
+                    || self.connected.load(Ordering::Relaxed)
+                    || self.turns.has_accepted(),
                 self.verified() > before,
             );
             let resolving = self.resolve(error, content.is_repeatable().then_some(&mut retry));

@@ -272,11 +272,16 @@ async fn waiting_pushes_share_the_wait_for_a_dead_peer() {
 
 #[simulated]
 async fn waiting_pushes_keep_their_retries() {
-    let (sender, late) = (Node::new(1), consumer(2, quick(), Duration::ZERO));
+    let (sender, late) = (Node::new(1), consumer(2, quick(), SECOND));
     let addr = late.addr();
-    let back = Instant::now() + 12 * SECOND;
-    loopback::drop_where(move |_, to, _| to == addr && Instant::now() < back);
     let file = create_source(&sender, false);
+    let mut running = JoinSet::new();
+    start_pushes(&mut running, &sender, &[addr], &TransferPlan::push(), [&file]);
+    sleep(SECOND / 2).await;
+
+    let back = Instant::now() + 25 * SECOND;
+    loopback::drop_where(move |from, to, _| (from == addr || to == addr) && Instant::now() < back);
+    sleep(12 * SECOND).await;
     let (mut impatient, mut patient) = (JoinSet::new(), JoinSet::new());
     start_pushes(&mut impatient, &sender, &[addr], &TransferPlan::push(), [&file]);
     let plan = TransferPlan::push().with(|it| it.set_retries(10));
