@@ -102,7 +102,10 @@ impl Location {
     fn is_deleted(&self, vfs: &dyn Vfs, inbox: &Path) -> bool {
         let moved = inbox.join(self.path.file_name().unwrap_or_default());
         let is_old = self.noted.elapsed().is_ok_and(|age| age > PARENT_MAY_RETURN);
-        is_missing(vfs, &self.path) && is_missing(vfs, &moved) && (is_old || self.has_parent(vfs))
+        if !is_missing(vfs, &self.path) {
+            return false;
+        }
+        is_old || (is_missing(vfs, &moved) && self.has_parent(vfs))
     }
 
     /// Returns whether the path still leads to the directory that has contained it.
