@@ -15,6 +15,9 @@ const FILES_OF_TRANSFERS: u64 = 4;
 /// For the node and its threads, and for the transfers that all hosts share.
 const RESERVE: Resources = Resources { files: 32, tasks: 32 };
 
+/// The threads with which the node still makes progress.
+const MIN_THREADS: u64 = 8;
+
 /// Each host needs about half a megabyte here, and several in its ssh.
 const MAX_AT_ONCE: u64 = 192;
 
@@ -36,7 +39,7 @@ impl SessionPlan {
         };
 
         // Only what is certain refuses a job: a jump host is rare, and work can wait for a thread.
-        let by_tasks = free.tasks;
+        let by_tasks = free.tasks.saturating_sub(MIN_THREADS);
         let by_files = files / LOGIN.files;
         let (fitting, limit) = if by_files <= by_tasks {
             (by_files, "open files (`ulimit -Hn`, `LimitNOFILE`)")
