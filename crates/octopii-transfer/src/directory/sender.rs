@@ -167,7 +167,8 @@ impl TreeSender {
             self.turns.record(&error);
             let has_changed = outcome_log.counts.stored + outcome_log.counts.removed > 0
                 || self.large.has_advanced();
-            retry.record(*self.connected.get_mut(), has_changed && !dry_run);
+            let was_reached = *self.connected.get_mut() || self.turns.has_accepted();
+            retry.record(was_reached, has_changed && !dry_run);
             let Some(pause) = retry.pause_after(&error) else { return Err(error) };
             tracing::info!(peer = %self.addr, "sending the directory again: {error}");
             // A busy receiver has not started the attempt, so it was not interrupted.
