@@ -15,8 +15,8 @@ const FILES_OF_TRANSFERS: u64 = 4;
 /// For the node and its threads, and for the transfers that all hosts share.
 const RESERVE: Resources = Resources { files: 32, tasks: 32 };
 
-/// The threads with which the node still makes progress.
-const MIN_THREADS: u64 = 8;
+/// With this much, the node still makes progress.
+const MIN_RESERVE: Resources = Resources { files: 12, tasks: 8 };
 
 /// Each host needs about half a megabyte here, and several in its ssh.
 const MAX_AT_ONCE: u64 = 192;
@@ -31,16 +31,16 @@ impl SessionPlan {
         }
         let files_of_host = LOGIN.files + FILES_OF_TRANSFERS;
         let free = self.machine.free_resources(RESERVE.files + hosts * files_of_host);
-        let files = free.files.saturating_sub(RESERVE.files);
         let Some(job) = self.job_with_all_hosts() else {
+            let files = free.files.saturating_sub(RESERVE.files);
             let by_tasks = free.tasks.saturating_sub(RESERVE.tasks) / LOGIN.tasks;
             let fitting = (files / files_of_host).min(by_tasks).min(MAX_AT_ONCE);
             return Ok(fitting.clamp(1, hosts) as usize);
         };
 
         // Only what is certain refuses a job: a jump host is rare, and work can wait for a thread.
-        let by_tasks = free.tasks.saturating_sub(MIN_THREADS);
-        let by_files = files / LOGIN.files;
+        let by_tasks = free.tasks.saturating_sub(MIN_RESERVE.tasks);
+        let by_files = free.files.saturating_sub(MIN_RESERVE.files) / LOGIN.files;
         let (fitting, limit) = if by_files <= by_tasks {
             (by_files, "open files (`ulimit -Hn`, `LimitNOFILE`)")
         } else {
