@@ -11,6 +11,7 @@ mod window;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -89,6 +90,8 @@ pub(crate) struct Scheduler<'a> {
     relaying: Vec<watch::Sender<()>>,
     /// For each peer, when its latest run of items, or its latest successful transfer, has begun.
     progressed: Vec<Cell<Instant>>,
+    /// The first peer that has reached each address.
+    owners: RefCell<BTreeMap<SocketAddr, usize>>,
     locks: OwnLocks,
     /// Holds at most one group for each peer.
     due: mpsc::UnboundedSender<TransferGroup>,
@@ -145,6 +148,7 @@ impl<'a> Scheduler<'a> {
             relaying: peers.iter().map(|_| watch::Sender::new(())).collect(),
             progressed: vec![Cell::new(Instant::now()); peers.len()],
             peers,
+            owners: RefCell::default(),
             locks: OwnLocks::default(),
             due,
             groups: Cell::new(Some(groups)),
@@ -284,6 +288,10 @@ impl<'a> Scheduler<'a> {
             }
             match self.peers[at].resolve(self.job.node).await {
                 Ok(addr) => {
+                    if let Err(error) = self.check_counts_once(at, addr) {
+                        self.record(at, next, Outcome::failed(item, &name, Cause::Other, &error));
+                        continue;
+                    }
                     self.progressed[at].set(Instant::now());
                     latest = item.options.timeout().map(|limit| (addr, limit));
                     lane.advance(next, &(name.clone(), addr)).await;
@@ -291,6 +299,18 @@ impl<'a> Scheduler<'a> {
                 Err(error) => self.record(at, next, Outcome::of_error(item, &name, error.into())),
             }
         }
+    }
+
+    /// Fails if another peer of a quorum has the same address, because one copy would count twice.
+    fn check_counts_once(&self, at: usize, addr: SocketAddr) -> Result<(), Error> {
+        let owner = *self.owners.borrow_mut().entry(addr).or_insert(at);
+        if owner == at || self.job.plan.options.quorum().is_none() {
+            return Ok(());
+        }
+        Err(Error::failed(format!(
+            "this is the same peer as {}, and counts only once in the quorum: name it once",
+            self.peers[owner].name()
+        )))
     }
 
     /// Copies one item. Repeats a sent directory as long as its lock can end by itself.

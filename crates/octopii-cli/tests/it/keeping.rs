@@ -168,6 +168,17 @@ fn many_files_do_not_each_wait_for_a_dead_peer() {
 }
 
 #[test]
+fn two_names_of_one_peer_are_no_quorum() {
+    let (home, addr) = (Home::new(), free_addresses(1)[0]);
+    let _receiver = home.start(&["recv", "in", "--bind", &addr.to_string()]);
+    std::fs::write(home.path().join("file"), "content").unwrap();
+    let peers = [addr.to_string(), format!("localhost:{}", addr.port())];
+    let sent = home.command(&["send", "--quorum", "2", "file"]).args(peers).output().unwrap();
+    assert_eq!(sent.status.code(), Some(1), "{sent:?}");
+    assert!(stdout(&sent).contains("counts only once"), "{sent:?}");
+}
+
+#[test]
 fn files_with_a_quorum_are_sent_one_by_one() {
     arrive_in_order(&[], &["--quorum", "1"], 40);
 }
