@@ -123,9 +123,12 @@ impl ConnectionPool {
 
     /// Removes a closed connection. If it has timed out, its peer counts as unreachable.
     pub(crate) fn remove(&self, gone: &Connection) {
-        let has_timed_out = gone.quic().close_reason() == Some(quinn::ConnectionError::TimedOut);
+        let has_timed_out = has_timed_out(gone);
         let gone = gone.quic().stable_id();
-        let is_gone = |_: &SocketAddr, link: &mut PoolEntry| matches!(link, PoolEntry::Live(c) if c.quic().stable_id() == gone);
+        let is_gone = |_: &SocketAddr, link: &mut PoolEntry| match link {
+            PoolEntry::Live(connection) => connection.quic().stable_id() == gone,
+            _ => false,
+        };
         let mut links = self.links.lock();
         let removed = Vec::from_iter(links.extract_if(.., is_gone));
         if has_timed_out {
@@ -244,7 +247,8 @@ impl ConnectionPool {
                 return DialStep::Sleep(*retry_at, error.clone());
             }
             Some(PoolEntry::Failed { failures, .. }) => *failures,
-            Some(PoolEntry::Live(_)) | None => 0,
+            Some(PoolEntry::Live(closed)) => has_timed_out(closed).into(),
+            None => 0,
         };
         make_room(&mut links);
         let dialling =
@@ -349,6 +353,10 @@ impl ConnectionPool {
         }
         PoolEntry::Live(winner.clone())
     }
+}
+
+fn has_timed_out(connection: &Connection) -> bool {
+    connection.quic().close_reason() == Some(quinn::ConnectionError::TimedOut)
 }
 
 /// Forgets all failures, if there are too many entries.

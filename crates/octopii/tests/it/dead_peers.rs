@@ -161,6 +161,9 @@ async fn reads_wait_once_for_a_dead_replica_and_return_to_it() {
 
             assert!(!store.read(host).await);
             for read in 0..12 {
+                // Other work dials the replica too.
+                let dial = store.node.connect(store.at(host).remove(0));
+                drop(tokio::time::timeout(BRIEF, dial).await);
                 let begun = Instant::now();
                 assert!(!store.read(host).await);
                 assert!(begun.elapsed() < BRIEF, "{host}, {was_connected}: read {read}");

@@ -16,7 +16,7 @@ impl HostCache {
 
         let failed_at = self.known.lock().get(host).and_then(|name| name.unreachable_at);
         failed_at.is_some_and(|at| at.elapsed() < UNREACHABLE_FOR)
-            || self.last(host).is_some_and(|addr| self.pool.is_unreachable(addr))
+            || self.former(host).is_some_and(|former| self.pool.is_unreachable(former.addr))
     }
 
     /// Lets `host` count as unreachable until it answers, without waiting for a timeout.
@@ -37,8 +37,6 @@ impl HostCache {
         let name = known.get_mut(host).filter(|name| name.probe.strong_count() == 0)?;
         let guard = Arc::new(());
         name.probe = Arc::downgrade(&guard);
-        // The dial forgets the lost connection, which can be the only sign of the failure.
-        name.unreachable_at.get_or_insert_with(Instant::now);
         Some(guard)
     }
 
