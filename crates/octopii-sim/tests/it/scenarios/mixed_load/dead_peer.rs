@@ -5,6 +5,7 @@
 
 use std::error::Error;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use octopii::transfer::Digest;
@@ -45,7 +46,7 @@ pub(super) async fn run(machine: &Machine, node: &OctopiiNode, world: &World) {
     let can_read = world.plan.must_end_under_load(&fetch);
     let working = async {
         user.work_without_first(world, can_read).await?;
-        while user.read().await? != machine.lookup(ABSENT, PORT) {
+        while user.read(&user.replicas).await? != machine.lookup(ABSENT, PORT) {
             sleep(PAUSE).await;
         }
         user.write(2).await
@@ -66,9 +67,7 @@ impl ReplicaUser<'_> {
             }
 
             if can_read {
-                let begun = Instant::now();
-                self.read().await?;
-                slow_reads += u32::from(begun.elapsed() >= HEAD_START);
+                slow_reads += u32::from(self.is_read_overtaken().await?);
             }
             if slow_reads > 1 {
                 return Err("a second read has waited".into());
@@ -87,10 +86,25 @@ impl ReplicaUser<'_> {
         Ok(())
     }
 
+    /// Returns whether a read takes longer than one that begins later, and names only the healthy
+    /// replica. Both can wait for the other fetches of this node, so the time alone shows nothing.
+    async fn is_read_overtaken(&self) -> Result<bool, Box<dyn Error>> {
+        let later = async {
+            sleep(HEAD_START / 2).await;
+            self.read(&self.replicas[1..]).await
+        };
+        let mut first = pin!(self.read(&self.replicas));
+        tokio::select! {
+            biased;
+            read = &mut first => read.map(|_| false),
+            read = later => read.and(first.await).map(|_| true),
+        }
+    }
+
     /// Returns the replica that has served the read.
-    async fn read(&self) -> Result<SocketAddr, Box<dyn Error>> {
+    async fn read(&self, replicas: &[Address]) -> Result<SocketAddr, Box<dyn Error>> {
         let digest = Digest::of(&shared_content(MIRROR));
-        let fetch = self.node.fetch_digest_into(digest, self.replicas.clone(), tokio::io::sink());
+        let fetch = self.node.fetch_digest_into(digest, replicas.to_vec(), tokio::io::sink());
         Ok(fetch.await?.peer)
     }
 }
