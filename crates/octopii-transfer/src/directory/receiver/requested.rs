@@ -123,6 +123,11 @@ impl RequestedFiles {
         }
     }
 
+    /// Returns the number of files that have not arrived.
+    pub(crate) fn count(&self) -> usize {
+        self.files.lock().len()
+    }
+
     pub(crate) fn get(&self, entry: u64) -> Option<RequestedFile> {
         self.files.lock().get(&entry).cloned()
     }

@@ -18,7 +18,7 @@ use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::blocks::zero_pages::{PageRun, ZeroPageMap};
 use crate::protocol::queued::Queued;
 use crate::protocol::relay::RelayEncodings;
-use crate::receiver::inodes::lack_of_inodes;
+use crate::receiver::inodes::spare_inodes;
 use crate::receiver::partial::identity::{PartialIdentity, PartialNaming, for_any_sender};
 use crate::receiver::partial::journal::JournalHeader;
 use crate::receiver::partial::name::PartialName;
@@ -373,9 +373,8 @@ pub(crate) fn reserve_space(
     announced: AnnouncedContent,
     have: u64,
 ) -> Result<bool, TransferError> {
-    if let Some(why) = lack_of_inodes(&*with.vfs, temporary.dir(), with.min_free_space) {
-        return Err(TransferError::storage_full(why));
-    }
+    spare_inodes(&*with.vfs, temporary.dir(), with.min_free_space, 0)
+        .map_err(TransferError::storage_full)?;
     let AnnouncedContent { size: Some(size), stored, .. } = announced else { return Ok(false) };
     if size == 0 {
         return Ok(true);

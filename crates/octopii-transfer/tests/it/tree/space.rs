@@ -135,18 +135,21 @@ impl VfsLayer for FewInodes {
 
 #[simulated]
 async fn files_leave_a_reserve_of_inodes() {
-    let disk = Arc::new(FewInodes(AtomicU64::new(1023)));
+    let disk = Arc::new(FewInodes(AtomicU64::new(1024)));
     let a = Node::new(1);
     let b = Node::with(2, disk.clone(), TransferOptions { min_free_space: RESERVE, ..quick() });
     b.open_trees(|inbox| inbox);
     put(&a.tree(), "empty", b"");
+    fs::create_dir(a.tree().join("dir")).unwrap();
     put(&a.tree(), "large", &vec![1; 2 * MIB as usize]);
 
     let refused = a.transfer.send_tree(b.addr(), a.tree(), tree_plan("tree")).await.unwrap();
-    assert_eq!(refused.failures.len(), 2, "{refused:?}");
-    assert!(refused.failures.iter().all(|it| it.error.message.contains("only 1023 inodes")));
+    assert_eq!(refused.failures.len(), 3, "{refused:?}");
+    assert!(refused.failures.iter().all(|it| it.error.message.contains("only 1024 inodes")));
 
-    disk.0.store(1024, Ordering::Relaxed);
+    assert!(!b.inbox().join("tree/dir").exists());
+
+    disk.0.store(1027, Ordering::Relaxed);
     let sent = a.transfer.send_tree(b.addr(), a.tree(), tree_plan("tree")).await.unwrap();
     assert_eq!(sent.stored, 2);
 }

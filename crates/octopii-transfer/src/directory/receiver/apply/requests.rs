@@ -15,11 +15,14 @@ use crate::directory::protocol::{OMITTED_DIGEST, PackedFile};
 use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
 use crate::directory::receiver::target_dir::TargetDir;
-use crate::receiver::inodes::lack_of_inodes;
+use crate::receiver::inodes::spare_inodes;
 use crate::receiver::state::ReceiverState;
 
 /// Disk space that a small file can take beyond its size, for its last block and its name.
 const OVERHEAD: u64 = 8 << 10;
+
+/// Maximum number of new entries between two counts of the free inodes, which others take too.
+const MAX_UNCHECKED_INODES: u64 = 256;
 
 /// The files that a transfer has requested, and the space that they take. All methods block.
 pub(crate) struct FileRequester {
@@ -30,6 +33,8 @@ pub(crate) struct FileRequester {
     /// Whether a moved file can take no space, because the transfer removes its old name.
     may_link: bool,
     wanted_bytes: u64,
+    /// Number of new entries until the free inodes are counted again.
+    unchecked_inodes: u64,
     /// For each mount, the bytes that remain when all requested files have replaced their older
     /// versions.
     rooms: BTreeMap<Option<PathBuf>, u64>,
@@ -80,6 +85,7 @@ impl FileRequester {
             is_dry_run: open.dry_run,
             may_link: open.delete && !open.dry_run,
             wanted_bytes: 0,
+            unchecked_inodes: 0,
             rooms: BTreeMap::new(),
             awaited: Arc::new(RequestedFiles::new()),
             has_bases: false,
@@ -102,6 +108,19 @@ impl FileRequester {
             RequestedFile { size, digest: None, has_grown: true, ..listed },
             counted,
         )
+    }
+
+    /// Counts the inode of a new entry. Fails if it would come out of the reserve.
+    pub(super) fn take_inode(&mut self, root: &TargetDir) -> Result<(), EntryFailure> {
+        if self.unchecked_inodes == 0 {
+            let reserve = self.service.options.min_free_space;
+            let pending = self.awaited.count() as u64;
+            let spare = spare_inodes(&*self.service.vfs, &root.base_path, reserve, pending)
+                .map_err(|why| EntryFailure::new(FailureReason::StorageFull, why))?;
+            self.unchecked_inodes = spare.min(MAX_UNCHECKED_INODES);
+        }
+        self.unchecked_inodes -= 1;
+        Ok(())
     }
 
     /// Requests a file, if the limits of the policy allow it and it can fit. It will free `freed`
@@ -193,9 +212,6 @@ impl FileRequester {
         let vfs = &*self.service.vfs;
         let dir = root.base_path.join(mount.unwrap_or(Path::new("")));
         let reserve = self.service.options.min_free_space;
-        if let Some(why) = lack_of_inodes(vfs, &dir, reserve) {
-            return Err(EntryFailure::new(FailureReason::StorageFull, why));
-        }
         Ok(vfs.free_space(&dir).map_err(failed("checking the free space"))?.saturating_sub(reserve))
     }
 
