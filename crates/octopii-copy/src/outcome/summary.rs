@@ -132,8 +132,8 @@ impl Summary {
             return Ok(());
         }
         let message = format!(
-            "the copy for {} differs from its source: to repair it, copy again with --perms, and \
-             let the receiver replace existing files",
+            "the copy for {} differs from its source: to repair it, copy again. If the difference \
+             stays, add --perms, and let the receiver replace existing files",
             names.join(", ")
         );
         Err(Error::new(ErrorKind::Differs, message))

@@ -96,7 +96,7 @@ fn describe_peer(result: &PeerResult, verb: &str) -> String {
     line += &also(result.skipped as u64, "skipped");
     line += &also(result.failed as u64, "failed");
     if !result.reached {
-        line += ", because the login has failed";
+        line += ", because it was not reached";
     }
     line
 }
