@@ -19,6 +19,8 @@ use crate::{TransferError, TransferPlan};
 pub struct PeerAddress {
     given: Address,
     resolved: Arc<OnceLock<SocketAddr>>,
+    /// Set if the transfer has given this receiver up while it waited for its turn.
+    failure: Arc<OnceLock<TransferError>>,
     /// For each IP address of the transfer, the receiver that has led there first.
     owners: Arc<Mutex<BTreeMap<SocketAddr, Address>>>,
 }
@@ -28,8 +30,12 @@ impl PeerAddress {
     pub fn all(addresses: Vec<Address>) -> Vec<Self> {
         let owners = addresses.iter().filter_map(|given| Some((given.ip()?, given.clone())));
         let owners = Arc::new(Mutex::new(owners.collect()));
-        let peer = |given| Self { given, resolved: Arc::default(), owners: Arc::clone(&owners) };
+        let peer = |given| Self::new(given, Arc::clone(&owners));
         addresses.into_iter().map(peer).collect()
+    }
+
+    fn new(given: Address, owners: Arc<Mutex<BTreeMap<SocketAddr, Address>>>) -> Self {
+        Self { given, resolved: Arc::default(), failure: Arc::default(), owners }
     }
 
     /// Returns the address as the caller has given it.
@@ -42,6 +48,16 @@ impl PeerAddress {
     pub fn owner(&self) -> Address {
         let owner = self.resolved.get().and_then(|addr| self.owners.lock().get(addr).cloned());
         owner.unwrap_or_else(|| self.given.clone())
+    }
+
+    /// Lets the transfer skip this receiver, with this `error`.
+    pub(crate) fn give_up(&self, error: &TransferError) {
+        self.failure.get_or_init(|| error.clone());
+    }
+
+    /// Fails if the transfer has given this receiver up.
+    pub(crate) fn check_wanted(&self) -> Result<(), TransferError> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
     }
 
     /// Returns the IP address, unless it is that of a host name that has not answered yet.
@@ -81,7 +97,7 @@ impl PeerAddress {
 
 impl From<SocketAddr> for PeerAddress {
     fn from(addr: SocketAddr) -> Self {
-        Self { given: addr.into(), resolved: Arc::default(), owners: Arc::default() }
+        Self::new(addr.into(), Arc::default())
     }
 }
 

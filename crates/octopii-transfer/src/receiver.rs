@@ -3,7 +3,6 @@
 
 pub(crate) mod admission;
 pub(crate) mod delivery;
-pub(crate) mod early_acks;
 pub(crate) mod inodes;
 pub(crate) mod local;
 pub(crate) mod openings;
@@ -14,6 +13,7 @@ pub(crate) mod policy;
 pub(crate) mod preparation;
 pub(crate) mod relay;
 pub(crate) mod replies;
+pub(crate) mod served_senders;
 pub(crate) mod session;
 pub(crate) mod slot_queue;
 pub(crate) mod state;

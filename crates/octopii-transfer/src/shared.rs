@@ -212,6 +212,7 @@ impl SharedServiceState {
         plan: &TransferPlan,
         started: Instant,
     ) -> Result<SocketAddr, TransferError> {
+        peer.check_wanted()?;
         let resolved = peer.resolve(&self.endpoint, plan, started).await;
         if let Err(error @ TransferError::Connect(_)) = &resolved {
             self.turns_at(peer).record_unreachable(error, plan.retries);

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use octopii_transport::internal::{InFlight, RequestQueue};
-use octopii_transport::{ConnectError, Executor};
+use octopii_transport::{ConnectError, Connection, Executor};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
@@ -151,10 +151,17 @@ impl Drop for AcceptedTransfer<'_> {
 
 impl<'a> SlotWait<'a> {
     /// Waits for the right to make an offer. Drop it when the offer has its answer.
-    pub(crate) async fn turn(&self) -> Result<SemaphorePermit<'a>, TransferError> {
+    ///
+    /// A waiting offer has a stream, and running directories need streams for their files. So the
+    /// offers take at most a quarter of them.
+    pub(crate) async fn turn(
+        &self,
+        connection: &Connection,
+    ) -> Result<SemaphorePermit<'a>, TransferError> {
+        let permits = (4 * MAX_OFFERS).div_ceil(connection.transfer_streams().max(4));
         tokio::select! {
             biased;
-            turn = self.peer.offers.acquire() => Ok(turn.expect("never closed")),
+            turn = self.peer.offers.acquire_many(permits as u32) => Ok(turn.expect("never closed")),
             error = self.give_up() => Err(error),
         }
     }

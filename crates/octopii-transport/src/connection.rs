@@ -191,6 +191,16 @@ impl Connection {
         self.state.instance.store(instance, Ordering::Relaxed);
     }
 
+    /// Returns the number of streams that the transfers of the application can have open.
+    #[doc(hidden)]
+    pub fn transfer_streams(&self) -> usize {
+        self.slots().transfer_streams
+    }
+
+    fn slots(&self) -> &StreamSlots {
+        self.state.slots.get_or_init(|| StreamSlots::new(self.state.assumed_streams))
+    }
+
     pub(crate) fn set_peer_streams(&self, limit: u32) {
         self.state.slots.get_or_init(|| StreamSlots::new(limit));
     }
@@ -327,7 +337,7 @@ impl Connection {
         class: Option<StreamClass>,
         work: WorkClass,
     ) -> Result<(SendStream, RecvStream), StreamError> {
-        let slots = self.state.slots.get_or_init(|| StreamSlots::new(self.state.assumed_streams));
+        let slots = self.slots();
         let slot = match class {
             Some(class) => tokio::select! {
                 biased;

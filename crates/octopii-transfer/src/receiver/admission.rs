@@ -104,11 +104,21 @@ pub(crate) async fn accept(
     });
 
     let shared = receiver_for(receivers, &offer);
-    let accepted = admit(shared, body, &offer, connection, place).await;
+    let offered = Instant::now();
+    let mut accepted = admit(shared, body, &offer, connection, place).await;
     if let (Err(refusal), Ok(installed)) = (&accepted, shared.policy(&offer.purpose)) {
         notify(|| installed.policy.refused(&offer, refusal));
     }
-    accepted.map_err(|refusal| shared.early_acks.explain(offer.peer.node_id, refusal))
+
+    let sender = offer.peer.node_id;
+    match &mut accepted {
+        Ok(chunk) => shared.served.record(sender, &chunk.session.slot),
+        Err(refusal) if refusal.code == FailureCode::Busy => {
+            refusal.cause.is_still_storing = shared.served.has_served(sender, offered);
+        }
+        Err(_) => {}
+    }
+    accepted
 }
 
 async fn admit(

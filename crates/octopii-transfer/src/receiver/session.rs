@@ -247,7 +247,7 @@ impl AcceptedChunk {
                     digest: *digest,
                     name: None,
                 };
-                shared.early_acks.record(session.offer.peer.node_id, &session.slot);
+                shared.served.record(session.offer.peer.node_id, &session.slot);
                 // An error means that the stream is gone. The sender will query the status.
                 let _ = last.send(protocol::ack(&ack));
                 None
@@ -329,6 +329,7 @@ impl PublishedStage {
         drop(claim);
         let (message, relay_offer) = match result {
             Ok(ack) => {
+                shared.served.record(offer.peer.node_id, &slot);
                 let mut message = Vec::new();
                 for warning in warnings.take("".as_ref()) {
                     let name = ack.name.as_ref().map(tracing::field::debug);

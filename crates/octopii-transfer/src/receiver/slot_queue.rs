@@ -38,8 +38,6 @@ struct WaitingSender {
     offers: VecDeque<oneshot::Sender<Slot>>,
     /// The last time at which the queue had an offer of this sender.
     seen: Instant,
-    /// The last time at which one of its offers got a slot.
-    served: Option<Instant>,
 }
 
 /// One slot. Dropping it admits the next offer.
@@ -80,12 +78,6 @@ impl SlotQueue {
         timeout_at(until, admission).await.ok().transpose().map_err(|_| shutting_down())
     }
 
-    /// Returns whether a sender that still waits has got a slot `since` this time.
-    pub(crate) fn has_served(&self, node: NodeId, since: Instant) -> bool {
-        let state = self.0.lock();
-        state.senders.iter().any(|sender| sender.node == node && sender.served >= Some(since))
-    }
-
     /// Refuses the offers that wait, and all that would have to.
     pub(crate) fn close(&self) {
         let mut state = self.0.lock();
@@ -107,12 +99,7 @@ impl QueueState {
         let all: usize = self.senders.iter().map(|sender| sender.offers.len()).sum();
         let Some(sender) = self.senders.iter_mut().find(|sender| sender.node == node) else {
             let offers = VecDeque::from([offer]);
-            self.senders.push_back(WaitingSender {
-                node,
-                offers,
-                seen: Instant::now(),
-                served: None,
-            });
+            self.senders.push_back(WaitingSender { node, offers, seen: Instant::now() });
             return true;
         };
 
@@ -130,7 +117,6 @@ impl QueueState {
         let first = self.senders.iter().position(|sender| !sender.offers.is_empty())?;
         let mut sender = self.senders.remove(first)?;
         let offer = sender.offers.pop_front();
-        sender.served = Some(Instant::now());
         if !sender.offers.is_empty() {
             self.senders.push_back(sender);
         }
@@ -165,26 +151,6 @@ impl Drop for Slot {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_sender_with_a_backlog_counts_as_served() {
-        let queue = SlotQueue::new(1);
-        let slot = queue.try_take();
-        let since = Instant::now();
-        let until = since + Duration::from_secs(30);
-        let (first, second, other, ()) = tokio::join!(
-            biased;
-            queue.take(1, until),
-            queue.take(1, until),
-            queue.take(2, until),
-            async { drop(slot) }
-        );
-        assert_eq!(
-            [&first, &second, &other].map(|it| matches!(it, Ok(Some(_)))),
-            [true, false, false]
-        );
-        assert_eq!([1, 2].map(|node| queue.has_served(node, since)), [true, false]);
-    }
 
     #[tokio::test(start_paused = true)]
     async fn a_full_queue_has_room_for_the_first_offer_of_each_sender() {

@@ -17,13 +17,13 @@ use tokio::time::Instant;
 use crate::plan::class_of;
 use crate::protocol::queued::Queued;
 use crate::receiver::delivery::ChunkHandler;
-use crate::receiver::early_acks::EarlyAcks;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::resume_claims::ResumeClaims;
 use crate::receiver::partial::shared_syncs::{SyncGroups, SyncMember, SyncStage};
 use crate::receiver::partial::sweep::PartialFileSweeper;
 use crate::receiver::partial::takeover::PartialFileFinder;
 use crate::receiver::relay::store::RelayStore;
+use crate::receiver::served_senders::ServedSenders;
 use crate::receiver::slot_queue::SlotQueue;
 use crate::receiver::status::finished::FinishedFile;
 use crate::receiver::status::status_registry::StatusRegistry;
@@ -65,7 +65,7 @@ pub(crate) struct ReceiverState {
     /// Has one slot, for the offer that gets the next free memory.
     pub(crate) memory_queue: Arc<SlotQueue>,
     pub(crate) sync_groups: Arc<SyncGroups>,
-    pub(crate) early_acks: Arc<EarlyAcks>,
+    pub(crate) served: Arc<ServedSenders>,
     /// Chunks that other receivers can fetch from this node.
     pub(crate) relay_store: Arc<RelayStore>,
     policies: Arc<RwLock<BTreeMap<String, InstalledPolicy>>>,
@@ -171,7 +171,7 @@ impl ReceiverState {
             slots: SlotQueue::new(slots),
             memory_queue: SlotQueue::new(1),
             sync_groups: Arc::default(),
-            early_acks: Arc::new(EarlyAcks::new(options.idle_timeout)),
+            served: Arc::new(ServedSenders::new(options.idle_timeout)),
             relay_store: RelayStore::new(slots.saturating_mul(LENT_PER_SLOT)),
             ..self.clone()
         }
@@ -226,7 +226,7 @@ impl ReceiverState {
             slots: SlotQueue::new(options.max_incoming),
             memory_queue: SlotQueue::new(1),
             sync_groups: Arc::default(),
-            early_acks: Arc::new(EarlyAcks::new(options.idle_timeout)),
+            served: Arc::new(ServedSenders::new(options.idle_timeout)),
             relay_store: RelayStore::new(options.max_incoming.saturating_mul(LENT_PER_SLOT)),
             policies: Arc::default(),
             sweeper: PartialFileSweeper::new(service),
@@ -283,21 +283,15 @@ impl ReceiverState {
             return Ok(share(slot));
         }
         count_wait(self.endpoint.monitor());
-        let since = Instant::now();
-        if let Some(slot) = self.slots.take(sender, until).await? {
-            return Ok(share(slot));
-        }
-
-        // The sender must not give up behind its own transfers, even if none is running now.
-        let mut queued = self.queued(sender, false);
-        queued.is_still_storing |= self.slots.has_served(sender, since);
-        Err(queued.to_refusal())
+        let slot = self.slots.take(sender, until).await?;
+        slot.map(share).ok_or_else(|| self.queued(sender, false).to_refusal())
     }
 
     /// Returns the report for an offer that waits.
     pub(crate) fn queued(&self, sender: NodeId, lacks_memory: bool) -> Queued {
         let slots = slots_of(self.class, &self.options).try_into().unwrap_or(u32::MAX);
-        Queued { slots, lacks_memory, is_still_storing: self.early_acks.is_storing(sender) }
+        let is_still_storing = self.served.has_served(sender, Instant::now());
+        Queued { slots, lacks_memory, is_still_storing }
     }
 
     /// Refuses the offers that wait, and all that would have to.

@@ -346,7 +346,7 @@ impl SendSession {
                 if self.turns.has_queue() {
                     self.report(Phase::Queued);
                 }
-                turn = Some(slot.turn().await?);
+                turn = Some(slot.turn(&connection).await?);
             }
             let (send, recv) = self.shared.open(&connection, StreamKind::Transfer).await?;
             let totals =

@@ -94,13 +94,14 @@ impl SourceTurns {
         });
 
         let patience = total_patience(&plan);
-        let waits = peers.iter().map(|peer| SlotWait {
-            peer,
-            patience,
-            since: started,
-            retries: plan.retries,
-        });
-        let giving_up = join_all(waits.map(|wait| async move { wait.give_up().await }));
+        let give_up = async |(peer, address): (&Arc<PeerTurns>, &PeerAddress)| {
+            let wait = SlotWait { peer, patience, since: started, retries: plan.retries };
+            let error = wait.give_up().await;
+            // The push can still get its turn for the other peers.
+            address.give_up(&error);
+            error
+        };
+        let giving_up = join_all(peers.iter().zip(&addresses).map(give_up));
         let waiting = async {
             tokio::select! {
                 biased;

@@ -271,6 +271,55 @@ async fn waiting_pushes_share_the_wait_for_a_dead_peer() {
 }
 
 #[simulated]
+async fn a_backlog_for_a_live_and_a_dead_peer_waits_once() {
+    if !has_own_process("turns::a_backlog_for_a_live_and_a_dead_peer_waits_once") {
+        return;
+    }
+    let (sender, alive, dead) = (Node::new(1), consumer(2, quick(), Duration::ZERO), Node::new(3));
+    let peers = [alive.addr(), dead.addr()];
+    loopback::drop_where(move |_, to, _| to == peers[1]);
+    let sources = vec![create_source(&sender, false); 100];
+    let mut pushes = JoinSet::new();
+    start_pushes(&mut pushes, &sender, &peers, &TransferPlan::push(), sources);
+    for results in timeout(11 * SECOND, pushes.join_all()).await.unwrap() {
+        assert!(matches!(results[..], [Ok(_), Err(TransferError::Connect(_))]), "{results:?}");
+    }
+}
+
+#[simulated]
+async fn a_push_waits_behind_the_transfers_of_its_node_id() {
+    let receiver = consumer(1, one_slot(), 100 * SECOND);
+    let processes = [Node::new(2), Node::new(2)];
+    let push = async |sender: &Node| {
+        sender.transfer.send(receiver.addr(), content(1), TransferPlan::push()).await
+    };
+    let results = join_all(processes.iter().map(push)).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+}
+
+#[simulated]
+async fn waiting_directories_leave_streams_to_the_running_ones() {
+    let mut options = octopii_transport::EndpointOptions::default();
+    options.limits.streams_per_connection = 64;
+    let receiver = Node::on(crate::nodes::endpoint_with(2, options), RealVfs::shared(), one_slot());
+    receiver.transfer.receive_trees(INBOX, TreeInbox::new(receiver.inbox()));
+    let sender = Node::new(1);
+    let sources = (0..60).map(|n| {
+        let dir = sender.dir.path().join(n.to_string());
+        std::fs::create_dir(&dir).unwrap();
+        if n < 4 {
+            std::fs::write(dir.join("large"), content((1 << 20) + 1)).unwrap();
+        }
+        dir
+    });
+
+    let mut pushes = JoinSet::new();
+    start_pushes(&mut pushes, &sender, &[receiver.addr()], &TransferPlan::push(), sources);
+    let results = timeout(20 * SECOND, pushes.join_all()).await.unwrap().concat();
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+}
+
+#[simulated]
 async fn waiting_pushes_keep_their_retries() {
     let (sender, late) = (Node::new(1), consumer(2, quick(), SECOND));
     let addr = late.addr();

@@ -55,6 +55,8 @@ pub(crate) struct StreamSlots {
     /// Half of the limit, so that waiting messages leave streams for calls.
     messages: Arc<Semaphore>,
     call_streams: usize,
+    /// The streams that transfers can have, together with the classes before them.
+    pub(crate) transfer_streams: usize,
     reserves: PerClass<StreamReserves>,
 }
 
@@ -101,6 +103,7 @@ impl StreamSlots {
             free: shares.map(|share| Arc::new(Semaphore::new(share))),
             messages,
             call_streams: shares[0],
+            transfer_streams: shares[StreamClass::Transfer.level()],
         }
     }
 

@@ -238,6 +238,7 @@ async fn admit(
     if !dry_run && disk.open_message().compressed && shared.options.decompress {
         disk.decompressor = Decompressor::new();
     }
+    shared.served.record(peer.node_id, &slot);
     Ok(AcceptedTree { shared, disk, arrivals, session, slot: (slot, turn) })
 }
 

@@ -62,7 +62,7 @@ impl TreeSender {
         slot: &SlotWait<'_>,
     ) -> Result<(PathBuf, Digest), TransferError> {
         self.connected.store(true, Ordering::Relaxed);
-        let turn = slot.turn().await?;
+        let turn = slot.turn(connection).await?;
         let (send, recv) = self.shared.open(connection, StreamKind::Tree).await?;
         let idle = self.plan.idle_timeout;
         let under_way = || {
