@@ -90,8 +90,8 @@ pub(crate) struct Scheduler<'a> {
     relaying: Vec<watch::Sender<()>>,
     /// For each peer, when its latest run of items, or its latest successful transfer, has begun.
     progressed: Vec<Cell<Instant>>,
-    /// The first peer that has reached each address.
-    owners: RefCell<BTreeMap<SocketAddr, usize>>,
+    /// For each instance of a receiver, the first peer that has counted for it in a quorum.
+    owners: RefCell<BTreeMap<u64, usize>>,
     locks: OwnLocks,
     /// Holds at most one group for each peer.
     due: mpsc::UnboundedSender<TransferGroup>,
@@ -288,10 +288,6 @@ impl<'a> Scheduler<'a> {
             }
             match self.peers[at].resolve(self.job.node).await {
                 Ok(addr) => {
-                    if let Err(error) = self.check_counts_once(at, addr) {
-                        self.record(at, next, Outcome::failed(item, &name, Cause::Other, &error));
-                        continue;
-                    }
                     self.progressed[at].set(Instant::now());
                     latest = item.options.timeout().map(|limit| (addr, limit));
                     lane.advance(next, &(name.clone(), addr)).await;
@@ -301,10 +297,12 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Fails if another peer of a quorum has the same address, because one copy would count twice.
+    /// Fails if another peer of a quorum has led to the same process as the peer at `addr`.
     fn check_counts_once(&self, at: usize, addr: SocketAddr) -> Result<(), Error> {
-        let owner = *self.owners.borrow_mut().entry(addr).or_insert(at);
-        if owner == at || self.job.plan.options.quorum().is_none() {
+        let connection = self.job.node.endpoint().cached_connection(&addr.into());
+        let Some(instance) = connection.and_then(|it| it.instance()) else { return Ok(()) };
+        let owner = *self.owners.borrow_mut().entry(instance).or_insert(at);
+        if owner == at {
             return Ok(());
         }
         Err(Error::failed(format!(
@@ -398,8 +396,14 @@ impl<'a> Scheduler<'a> {
         let relaying = members.iter().map(|member| self.relaying[member.at].subscribe());
         let relaying = RefCell::new(Vec::from_iter(relaying));
         let members = RefCell::new(members.into_iter().enumerate().collect::<BTreeMap<_, _>>());
-        let record = |position, outcome: Outcome| {
+        let record = |position, mut outcome: Outcome| {
             let Some(member) = members.borrow_mut().remove(&position) else { return };
+            if self.job.plan.options.quorum().is_some()
+                && outcome.failure().is_none()
+                && let Err(error) = self.check_counts_once(member.at, member.peer.1)
+            {
+                outcome = Outcome::failed(source, &member.peer.0, Cause::Other, &error);
+            }
             if members.borrow().is_empty() {
                 relaying.borrow_mut().clear();
             }
