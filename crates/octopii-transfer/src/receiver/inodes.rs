@@ -25,7 +25,7 @@ pub(crate) fn spare_inodes(
     let free = vfs.free_inodes(dir).unwrap_or(u64::MAX).saturating_sub(pending);
     match free.saturating_sub(reserved) {
         0 => Err(format!(
-            "only {free} inodes are free, and {reserved} must stay free: remove some files there"
+            "only {free} inodes are left, and {reserved} must stay free: remove some files there"
         )),
         spare => Ok(spare),
     }

@@ -138,13 +138,10 @@ impl DecisionApplier {
         if is_new_entry && !place.is_new {
             place.root.predict_creation(&place.listed.path).map_err(failed("creating it"))?;
         }
-        let needs_inode = match action {
-            Action::Request { .. } | Action::Create { .. } => true,
-            Action::Enter { .. } => !place.listed.is_root() && matches!(place.found(), Ok(None)),
-            _ => false,
-        };
-        if needs_inode {
-            self.requests.take_inode(place.root)?;
+        let has_own_inode =
+            matches!(action, Action::Request { .. } | Action::Create { .. } | Action::Enter { .. });
+        if has_own_inode && !place.listed.is_root() && matches!(place.found(), Ok(None)) {
+            self.requests.take_inode(place.root, &place.listed.path)?;
         }
         let is_correction = matches!(action, Action::Keep { correction: Some(_) });
         if is_new_entry || is_correction || matches!(action, Action::LinkUnchanged { .. }) {

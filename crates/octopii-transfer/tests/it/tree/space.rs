@@ -152,4 +152,10 @@ async fn files_leave_a_reserve_of_inodes() {
     disk.0.store(1027, Ordering::Relaxed);
     let sent = a.transfer.send_tree(b.addr(), a.tree(), tree_plan("tree")).await.unwrap();
     assert_eq!(sent.stored, 2);
+
+    // An update takes no further inode.
+    disk.0.store(1000, Ordering::Relaxed);
+    put(&a.tree(), "empty", b"content");
+    let sent = a.transfer.send_tree(b.addr(), a.tree(), tree_plan("tree")).await.unwrap();
+    assert_eq!(sent.stored, 1);
 }

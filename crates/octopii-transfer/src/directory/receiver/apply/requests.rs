@@ -33,8 +33,9 @@ pub(crate) struct FileRequester {
     /// Whether a moved file can take no space, because the transfer removes its old name.
     may_link: bool,
     wanted_bytes: u64,
-    /// Number of new entries until the free inodes are counted again.
-    unchecked_inodes: u64,
+    /// For each mount, the number of new entries until its free inodes are counted again.
+    unchecked_inodes: BTreeMap<Option<PathBuf>, u64>,
+    new_entries: u64,
     /// For each mount, the bytes that remain when all requested files have replaced their older
     /// versions.
     rooms: BTreeMap<Option<PathBuf>, u64>,
@@ -85,7 +86,8 @@ impl FileRequester {
             is_dry_run: open.dry_run,
             may_link: open.delete && !open.dry_run,
             wanted_bytes: 0,
-            unchecked_inodes: 0,
+            unchecked_inodes: BTreeMap::new(),
+            new_entries: 0,
             rooms: BTreeMap::new(),
             awaited: Arc::new(RequestedFiles::new()),
             has_bases: false,
@@ -110,16 +112,21 @@ impl FileRequester {
         )
     }
 
-    /// Counts the inode of a new entry. Fails if it would come out of the reserve.
-    pub(super) fn take_inode(&mut self, root: &TargetDir) -> Result<(), EntryFailure> {
-        if self.unchecked_inodes == 0 {
+    /// Counts the inode for a new `path`. Fails if it would come out of the reserve.
+    pub(super) fn take_inode(&mut self, root: &TargetDir, path: &Path) -> Result<(), EntryFailure> {
+        let mount = root.staging.mount_of(path);
+        let dir = root.base_path.join(mount.as_deref().unwrap_or(Path::new("")));
+        let unchecked = self.unchecked_inodes.entry(mount).or_default();
+        if *unchecked == 0 {
+            // The other requested files replace an older version.
+            let pending = self.new_entries.min(self.awaited.count() as u64);
             let reserve = self.service.options.min_free_space;
-            let pending = self.awaited.count() as u64;
-            let spare = spare_inodes(&*self.service.vfs, &root.base_path, reserve, pending)
+            let spare = spare_inodes(&*self.service.vfs, &dir, reserve, pending)
                 .map_err(|why| EntryFailure::new(FailureReason::StorageFull, why))?;
-            self.unchecked_inodes = spare.min(MAX_UNCHECKED_INODES);
+            *unchecked = spare.min(MAX_UNCHECKED_INODES);
         }
-        self.unchecked_inodes -= 1;
+        *unchecked -= 1;
+        self.new_entries += 1;
         Ok(())
     }
 
