@@ -10,9 +10,8 @@ use std::sync::{Arc, OnceLock};
 
 use octopii_transport::{Address, Endpoint};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
 
-use crate::{TransferError, TransferPlan};
+use crate::TransferError;
 
 /// One receiver of a transfer. Clones share the IP address that its name has led to.
 #[derive(Debug, Clone)]
@@ -50,14 +49,13 @@ impl PeerAddress {
         owner.unwrap_or_else(|| self.given.clone())
     }
 
-    /// Lets the transfer skip this receiver, with this `error`.
+    /// Lets the transfer skip this receiver with this `error`, if it is still unreachable then.
     pub(crate) fn give_up(&self, error: &TransferError) {
         self.failure.get_or_init(|| error.clone());
     }
 
-    /// Fails if the transfer has given this receiver up.
-    pub(crate) fn check_wanted(&self) -> Result<(), TransferError> {
-        self.failure.get().cloned().map_or(Ok(()), Err)
+    pub(crate) fn failure(&self) -> Option<TransferError> {
+        self.failure.get().cloned()
     }
 
     /// Returns the IP address, unless it is that of a host name that has not answered yet.
@@ -65,30 +63,17 @@ impl PeerAddress {
         self.given.ip().or_else(|| self.resolved.get().copied())
     }
 
-    /// Returns the IP address. For a host name, connects within the time limit of a transfer that
-    /// began at `started`. Retries do not follow a later change of the address.
+    /// Returns the IP address. For a host name, connects. Retries do not follow a later change of
+    /// the address.
     ///
     /// Fails as cancelled if this receiver has another [`owner`](Self::owner). Two transfers to one
     /// peer would compete for its files, and count twice in a quorum.
-    pub(crate) async fn resolve(
-        &self,
-        endpoint: &Endpoint,
-        plan: &TransferPlan,
-        started: Instant,
-    ) -> Result<SocketAddr, TransferError> {
+    pub(crate) async fn resolve(&self, endpoint: &Endpoint) -> Result<SocketAddr, TransferError> {
         if let Some(addr) = self.given.ip() {
             return Ok(addr);
         }
 
-        let connecting = endpoint.connect(&self.given);
-        let connection = match plan.timeout {
-            None => connecting.await?,
-            Some(after) => timeout(after.saturating_sub(started.elapsed()), connecting)
-                .await
-                .map_err(|_| TransferError::Timeout { after, bytes: 0 })??,
-        };
-
-        let addr = connection.remote_addr();
+        let addr = endpoint.connect(&self.given).await?.remote_addr();
         self.owners.lock().entry(addr).or_insert_with(|| self.given.clone());
         self.resolved.get_or_init(|| addr);
         if self.owner() == self.given { Ok(addr) } else { Err(TransferError::Cancelled) }

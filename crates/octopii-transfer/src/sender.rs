@@ -9,6 +9,7 @@ pub(crate) mod descriptor_wait;
 pub(crate) mod difference;
 pub(crate) mod dry_run;
 pub(crate) mod encoding;
+mod resolving;
 pub(crate) mod session;
 pub(crate) mod source;
 

@@ -24,7 +24,6 @@ use crate::reconnect::Reconnect;
 use crate::tracker::TransferTracker;
 use crate::turn::PeerTurns;
 use crate::weak_map::WeakMap;
-use crate::{TransferError, TransferPlan};
 
 /// Options of [`Transfer::start`](crate::Transfer::start).
 #[derive(Debug, Clone)]
@@ -203,21 +202,6 @@ impl SharedServiceState {
     /// Returns the turns of this class at a peer.
     pub(crate) fn turns_at(&self, peer: &PeerAddress) -> Arc<PeerTurns> {
         self.turns.get(peer.given().clone(), PeerTurns::new)
-    }
-
-    /// Calls [`PeerAddress::resolve`]. The transfers that wait for their turn share its failure.
-    pub(crate) async fn resolve(
-        &self,
-        peer: &PeerAddress,
-        plan: &TransferPlan,
-        started: Instant,
-    ) -> Result<SocketAddr, TransferError> {
-        peer.check_wanted()?;
-        let resolved = peer.resolve(&self.endpoint, plan, started).await;
-        if let Err(error @ TransferError::Connect(_)) = &resolved {
-            self.turns_at(peer).record_unreachable(error, plan.retries);
-        }
-        resolved
     }
 
     /// Opens a stream for a transfer of this class.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use octopii_testkit::{eventually, loopback, simulated};
+use octopii_transfer::internal::PeerAddress;
 use octopii_transfer::{
     ChunkSource, Destination, FailureCode, INBOX, Offer, Receipt, Refusal, Source, TransferError,
     TransferOptions, TransferPlan, TreeInbox,
@@ -287,6 +288,25 @@ async fn a_backlog_for_a_live_and_a_dead_peer_waits_once() {
 }
 
 #[simulated]
+async fn a_backlog_uses_a_peer_again_that_has_returned() {
+    if !has_own_process("turns::a_backlog_uses_a_peer_again_that_has_returned") {
+        return;
+    }
+    let sender = Node::new(1);
+    let receivers = [consumer(2, one_slot(), SECOND), consumer(3, quick(), Duration::ZERO)];
+    let peers = receivers.each_ref().map(Node::addr);
+    let back = Instant::now() + 12 * SECOND;
+    loopback::drop_where(move |_, to, _| to == peers[1] && Instant::now() < back);
+    let sources = vec![create_source(&sender, false); 60];
+    let mut pushes = JoinSet::new();
+    start_pushes(&mut pushes, &sender, &peers, &TransferPlan::push(), sources);
+
+    let in_order_of_ends = pushes.join_all().await;
+    assert!(in_order_of_ends[0][1].is_err());
+    assert!(in_order_of_ends[40..].concat().iter().all(Result::is_ok));
+}
+
+#[simulated]
 async fn a_push_waits_behind_the_transfers_of_its_node_id() {
     let receiver = consumer(1, one_slot(), 100 * SECOND);
     let processes = [Node::new(2), Node::new(2)];
@@ -321,23 +341,29 @@ async fn waiting_directories_leave_streams_to_the_running_ones() {
 
 #[simulated]
 async fn waiting_pushes_keep_their_retries() {
-    let (sender, late) = (Node::new(1), consumer(2, quick(), SECOND));
-    let addr = late.addr();
-    let file = create_source(&sender, false);
-    let mut running = JoinSet::new();
-    start_pushes(&mut running, &sender, &[addr], &TransferPlan::push(), [&file]);
-    sleep(SECOND / 2).await;
+    for host in ["127.0.0.1", "localhost"] {
+        let (sender, late) = (Node::new(1), consumer(2, quick(), SECOND));
+        let addr = late.addr();
+        let file = create_source(&sender, false);
+        let push = |retries| {
+            let peers = PeerAddress::all(vec![format!("{host}:{}", addr.port()).parse().unwrap()]);
+            let plan = TransferPlan::push().with(|it| it.set_retries(retries));
+            sender.transfer.execute_with_names((&file).into(), peers, plan)
+        };
+        let during_outage = async {
+            sleep(SECOND / 2).await;
+            let back = Instant::now() + 25 * SECOND;
+            loopback::drop_where(move |from, to, _| {
+                (from == addr || to == addr) && Instant::now() < back
+            });
+            sleep(12 * SECOND).await;
+            tokio::join!(biased; push(0), join_all((0..80).map(|_| push(10))))
+        };
 
-    let back = Instant::now() + 25 * SECOND;
-    loopback::drop_where(move |from, to, _| (from == addr || to == addr) && Instant::now() < back);
-    sleep(12 * SECOND).await;
-    let (mut impatient, mut patient) = (JoinSet::new(), JoinSet::new());
-    start_pushes(&mut impatient, &sender, &[addr], &TransferPlan::push(), [&file]);
-    let plan = TransferPlan::push().with(|it| it.set_retries(10));
-    start_pushes(&mut patient, &sender, &[addr], &plan, vec![&file; 80]);
-
-    assert!(impatient.join_all().await.concat()[0].is_err());
-    assert!(patient.join_all().await.concat().iter().all(Result::is_ok));
+        let (_, (impatient, patient)) = tokio::join!(push(0), during_outage);
+        assert!(impatient[0].is_err(), "{host}");
+        assert!(patient.concat().iter().all(Result::is_ok), "{host}");
+    }
 }
 
 #[simulated]
