@@ -206,7 +206,6 @@ impl FileRequest {
         content: &mut Vec<u8>,
     ) -> Result<(), EntryError> {
         let file = root.open(&self.path, OpenMode::Read).map_err(not_read)?;
-        content.clear();
         content.resize(self.size as usize, 0);
         file.read_exact_at(content, 0).map_err(|e| match e.kind() {
             io::ErrorKind::UnexpectedEof => changed(),

@@ -78,7 +78,7 @@ impl Compressor {
         let room = content.len().checked_sub(content.len() / WORTH + 1)?;
         let CompressorMemory { context, scratch } = &mut self.memory;
         if scratch.len() < room {
-            scratch.resize(room, 0);
+            *scratch = vec![0; room];
         }
         let room = &mut scratch[..room];
         // An error means that the frame does not fit.
