@@ -240,6 +240,7 @@ impl<'a> Run<'a> {
 fn mixed_load_starves_nothing() {
     // Seed 0 fills the slots of the laggard and the calls of a lock's holder. Seed 16 outruns a
     // slow replica. Seed 19 begins more fetches than the limits allow. In seed 29, two members
-    // fetch from each other and copy a large release over a full connection.
-    replay::soak("mixed_load", sweep(1, 24), &[0, 16, 19, 29]);
+    // fetch from each other and copy a large release over a full connection. In seed 95, a dead
+    // host with a name is asked for again after its connection has timed out.
+    replay::soak("mixed_load", sweep(1, 24), &[0, 16, 19, 29, 95]);
 }
