@@ -4,6 +4,7 @@ mod held_entries;
 pub(crate) mod ledger;
 mod locks;
 mod outcome_queue;
+mod quorum;
 mod together;
 mod versions;
 mod window;
@@ -11,7 +12,6 @@ mod window;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ use self::held_entries::HeldEntries;
 use self::ledger::OutcomeLedger;
 use self::locks::OwnLocks;
 use self::outcome_queue::{OutcomeQueue, OutputPosition};
+use self::quorum::QuorumCopies;
 pub(crate) use self::together::IN_ORDER;
 use self::together::Lane;
 use crate::event::{Event, TransferKind};
@@ -90,8 +91,8 @@ pub(crate) struct Scheduler<'a> {
     relaying: Vec<watch::Sender<()>>,
     /// For each peer, when its latest run of items, or its latest successful transfer, has begun.
     progressed: Vec<Cell<Instant>>,
-    /// For each instance of a receiver, the first peer that has counted for it in a quorum.
-    owners: RefCell<BTreeMap<u64, usize>>,
+    /// Only with a quorum.
+    copies: Option<QuorumCopies>,
     locks: OwnLocks,
     /// Holds at most one group for each peer.
     due: mpsc::UnboundedSender<TransferGroup>,
@@ -148,7 +149,7 @@ impl<'a> Scheduler<'a> {
             relaying: peers.iter().map(|_| watch::Sender::new(())).collect(),
             progressed: vec![Cell::new(Instant::now()); peers.len()],
             peers,
-            owners: RefCell::default(),
+            copies: job.plan.options.quorum().map(|_| QuorumCopies::default()),
             locks: OwnLocks::default(),
             due,
             groups: Cell::new(Some(groups)),
@@ -297,20 +298,6 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Fails if another peer of a quorum has led to the same process as the peer at `addr`.
-    fn check_counts_once(&self, at: usize, addr: SocketAddr) -> Result<(), Error> {
-        let connection = self.job.node.endpoint().cached_connection(&addr.into());
-        let Some(instance) = connection.and_then(|it| it.instance()) else { return Ok(()) };
-        let owner = *self.owners.borrow_mut().entry(instance).or_insert(at);
-        if owner == at {
-            return Ok(());
-        }
-        Err(Error::failed(format!(
-            "this is the same peer as {}, and counts only once in the quorum: name it once",
-            self.peers[owner].name()
-        )))
-    }
-
     /// Copies one item. Repeats a sent directory as long as its lock can end by itself.
     async fn copy_alone(&self, at: usize, item: usize, peer: Reached) {
         let other_end = &self.peers[at];
@@ -398,9 +385,9 @@ impl<'a> Scheduler<'a> {
         let members = RefCell::new(members.into_iter().enumerate().collect::<BTreeMap<_, _>>());
         let record = |position, mut outcome: Outcome| {
             let Some(member) = members.borrow_mut().remove(&position) else { return };
-            if self.job.plan.options.quorum().is_some()
+            if let Some(copies) = &self.copies
                 && outcome.failure().is_none()
-                && let Err(error) = self.check_counts_once(member.at, member.peer.1)
+                && let Err(error) = copies.count(item, &member.peer)
             {
                 outcome = Outcome::failed(source, &member.peer.0, Cause::Other, &error);
             }
@@ -415,7 +402,13 @@ impl<'a> Scheduler<'a> {
                 self.record(member.at, item, outcome);
             }
         };
-        self.transfer(self.job, source, &peers, TransferKind::Item, &record).await;
+        let transfer = self.transfer(self.job, source, &peers, TransferKind::Item, &record);
+        let Some(copies) = &self.copies else { return transfer.await };
+        tokio::select! {
+            biased;
+            never = copies.identify(self.job.node.endpoint(), &peers) => match never {},
+            () = transfer => {}
+        }
     }
 
     /// Makes one transfer in the direction of the item. Passes each outcome on with the position of
