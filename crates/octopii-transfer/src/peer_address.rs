@@ -49,7 +49,7 @@ impl PeerAddress {
         owner.unwrap_or_else(|| self.given.clone())
     }
 
-    /// Lets the transfer skip this receiver with this `error`, if it is still unreachable then.
+    /// Lets the transfer skip this receiver with this `error`, unless it may serve again by then.
     pub(crate) fn give_up(&self, error: &TransferError) {
         self.failure.get_or_init(|| error.clone());
     }

@@ -91,6 +91,11 @@ impl PeerTurns {
         self.offers.available_permits() == 0
     }
 
+    /// Returns whether the peer serves no transfer, and an open offer will show when that ends.
+    pub(crate) fn is_tried_again(&self) -> bool {
+        self.offers.available_permits() < MAX_OFFERS && self.news.lock().obstacle.is_some()
+    }
+
     /// Returns whether the peer has accepted one of these transfers. Its address is then right, so
     /// those that have only waited so far use their retries too.
     pub(crate) fn has_accepted(&self) -> bool {

@@ -18,13 +18,13 @@ impl SharedServiceState {
         plan: &TransferPlan,
         started: Instant,
     ) -> Result<SocketAddr, TransferError> {
+        let turns = self.turns_at(peer);
         if let Some(error) = peer.failure()
-            && self.endpoint.is_unreachable(peer.given())
+            && (self.endpoint.is_unreachable(peer.given()) || turns.is_tried_again())
         {
             return Err(error);
         }
 
-        let turns = self.turns_at(peer);
         let mut retry = Retry::new(plan.retries);
         let resolving = async {
             loop {

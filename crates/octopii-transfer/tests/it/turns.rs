@@ -15,12 +15,13 @@ use octopii_transfer::{
     ChunkSource, Destination, FailureCode, INBOX, Offer, Receipt, Refusal, Source, TransferError,
     TransferOptions, TransferPlan, TreeInbox,
 };
+use octopii_transport::StreamKind;
 use octopii_vfs::{DirHandle, FileHandle, OpenMode, RealVfs, Vfs, VfsLayer};
 use rustix::io::Errno;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::nodes::{CHECKPOINT, Node, content, has_own_process, names, quick};
+use crate::nodes::{CHECKPOINT, Node, content, endpoint, has_own_process, names, quick};
 use crate::sending::{Adjust, Sending, plan_for};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -284,6 +285,22 @@ async fn a_backlog_for_a_live_and_a_dead_peer_waits_once() {
     start_pushes(&mut pushes, &sender, &peers, &TransferPlan::push(), sources);
     for results in timeout(11 * SECOND, pushes.join_all()).await.unwrap() {
         assert!(matches!(results[..], [Ok(_), Err(TransferError::Connect(_))]), "{results:?}");
+    }
+}
+
+#[simulated]
+async fn a_backlog_for_a_live_and_a_hung_peer_waits_once() {
+    if !has_own_process("turns::a_backlog_for_a_live_and_a_hung_peer_waits_once") {
+        return;
+    }
+    let (sender, alive, hung) = (Node::new(1), consumer(2, quick(), Duration::ZERO), endpoint(3));
+    let _unread = hung.acceptor(StreamKind::Transfer).unwrap();
+    let sources = vec![create_source(&sender, false); 200];
+    let mut pushes = JoinSet::new();
+    let peers = [alive.addr(), hung.local_addr()];
+    start_pushes(&mut pushes, &sender, &peers, &TransferPlan::push(), sources);
+    for results in timeout(100 * SECOND, pushes.join_all()).await.unwrap() {
+        assert!(matches!(results[..], [Ok(_), Err(TransferError::Stalled { .. })]), "{results:?}");
     }
 }
 
