@@ -205,6 +205,7 @@ impl AdmittedOffer {
     /// directory gets its layout and its destination from that directory.
     fn choose_partial_file(&mut self, name: &str) {
         if let Some(parents) = self.shared.parents(&self.offer) {
+            self.resources.has_parent = true;
             self.resources.layout = parents.layout(&self.offer, name);
             if self.resume.is_some() {
                 self.resources.staged_file = parents.begin_partial(&self.offer);

@@ -215,6 +215,7 @@ impl ReceiverState {
                 promised_space: 0,
                 max_sparse_size: options.max_sparse_size,
                 layout: StagedFileLayout::OfSource,
+                has_parent: false,
                 staged_file: None,
                 has_one_user: false,
                 abort: service.abort.clone(),

@@ -140,7 +140,12 @@ impl DecisionApplier {
         }
         let has_own_inode =
             matches!(action, Action::Request { .. } | Action::Create { .. } | Action::Enter { .. });
-        if has_own_inode && !place.listed.is_root() && matches!(place.found(), Ok(None)) {
+        // An older version that has further names keeps its inode.
+        let frees_none = || match place.found() {
+            Ok(Some(old)) => old.links > 1 && old.attributes.kind != EntryKind::Directory,
+            found => found.is_ok(),
+        };
+        if has_own_inode && !place.listed.is_root() && frees_none() {
             self.requests.take_inode(place.root, &place.listed.path)?;
         }
         let is_correction = matches!(action, Action::Keep { correction: Some(_) });

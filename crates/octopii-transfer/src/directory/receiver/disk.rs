@@ -250,8 +250,8 @@ impl ReceiverDisk {
         pack: Vec<impl Into<UnpackedFile>>,
     ) -> Result<Vec<SettledEntry>, TransferError> {
         let mut pack = pack.into_iter().map(Into::into).collect();
-        self.postponed = self.checker.requests_mut().postpone(&self.root, &mut pack);
         let before = self.staged.len();
+        self.postponed = self.checker.requests_mut().postpone(&self.root, &mut pack, before > 0);
         let told = self.listed_entries();
         let settled = commit::stage(
             &self.root,

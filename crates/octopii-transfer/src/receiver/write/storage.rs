@@ -18,7 +18,6 @@ use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::blocks::zero_pages::{PageRun, ZeroPageMap};
 use crate::protocol::queued::Queued;
 use crate::protocol::relay::RelayEncodings;
-use crate::receiver::inodes::spare_inodes;
 use crate::receiver::partial::identity::{PartialIdentity, PartialNaming, for_any_sender};
 use crate::receiver::partial::journal::JournalHeader;
 use crate::receiver::partial::name::PartialName;
@@ -104,6 +103,8 @@ pub(crate) struct StorageResources {
     /// Maximum size of a file with holes that would not fit on the disk without them, in bytes.
     pub(crate) max_sparse_size: u64,
     pub(crate) layout: StagedFileLayout,
+    /// Whether the chunk belongs to a directory, which has counted its inode.
+    pub(crate) has_parent: bool,
     /// For a resumable file of a directory, its path from the parent of its staging directory.
     pub(crate) staged_file: Option<PathBuf>,
     /// Whether every sender is the receiving user, as over ssh.
@@ -373,8 +374,6 @@ pub(crate) fn reserve_space(
     announced: AnnouncedContent,
     have: u64,
 ) -> Result<bool, TransferError> {
-    spare_inodes(&*with.vfs, temporary.dir(), with.min_free_space, 0)
-        .map_err(TransferError::storage_full)?;
     let AnnouncedContent { size: Some(size), stored, .. } = announced else { return Ok(false) };
     if size == 0 {
         return Ok(true);

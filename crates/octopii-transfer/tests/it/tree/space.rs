@@ -156,6 +156,51 @@ async fn files_leave_a_reserve_of_inodes() {
     // An update takes no further inode.
     disk.0.store(1000, Ordering::Relaxed);
     put(&a.tree(), "empty", b"content");
+    put(&a.tree(), "large", &vec![2; 3 * MIB as usize]);
     let sent = a.transfer.send_tree(b.addr(), a.tree(), tree_plan("tree")).await.unwrap();
-    assert_eq!(sent.stored, 1);
+    assert_eq!(sent.stored, 2);
+
+    // Unless the older version has another name.
+    fs::hard_link(b.inbox().join("tree/empty"), b.inbox().join("snapshot")).unwrap();
+    put(&a.tree(), "empty", b"new content");
+    let refused = a.transfer.send_tree(b.addr(), a.tree(), tree_plan("tree")).await.unwrap();
+    assert_eq!((refused.stored, refused.failures.len()), (0, 1), "{refused:?}");
+}
+
+/// Has no spare inode once it is `tight`, and counts the most files that the inbox has had then.
+#[derive(Debug, Default)]
+struct NoSpareInodes {
+    tight: OnceLock<PathBuf>,
+    most_files: AtomicU64,
+}
+
+fn count_files(path: &Path) -> u64 {
+    fs::read_dir(path).map_or(1, |dir| dir.flatten().map(|entry| count_files(&entry.path())).sum())
+}
+
+impl VfsLayer for NoSpareInodes {
+    fn inner(&self) -> &dyn Vfs {
+        &RealVfs
+    }
+
+    fn free_inodes(&self, _: &Path) -> io::Result<u64> {
+        let Some(inbox) = self.tight.get() else { return Ok(u64::MAX) };
+        self.most_files.fetch_max(count_files(inbox), Ordering::Relaxed);
+        Ok(1000)
+    }
+}
+
+#[simulated]
+async fn many_updates_borrow_few_inodes() {
+    let (a, disk) = (Node::new(1), Arc::new(NoSpareInodes::default()));
+    let b = Node::with(2, disk.clone(), TransferOptions { min_free_space: RESERVE, ..quick() });
+    b.open_trees(|inbox| inbox);
+    for size in [10_000, 20_000] {
+        (0..600).for_each(|n| put(&a.tree(), &n.to_string(), &vec![n as u8; size]));
+        let sent = a.transfer.send_tree(b.addr(), a.tree(), tree_plan("tree")).await.unwrap();
+        assert_eq!(sent.stored, 600);
+        disk.tight.get_or_init(|| b.inbox());
+    }
+    let most = disk.most_files.load(Ordering::Relaxed);
+    assert!((600..750).contains(&most), "{most}");
 }

@@ -24,6 +24,9 @@ const OVERHEAD: u64 = 8 << 10;
 /// Maximum number of new entries between two counts of the free inodes, which others take too.
 const MAX_UNCHECKED_INODES: u64 = 256;
 
+/// Number of reserved inodes that new versions can use, until they have replaced the older ones.
+const BORROWED_INODES: u64 = 64;
+
 /// The files that a transfer has requested, and the space that they take. All methods block.
 pub(crate) struct FileRequester {
     service: Arc<ReceiverState>,
@@ -33,15 +36,21 @@ pub(crate) struct FileRequester {
     /// Whether a moved file can take no space, because the transfer removes its old name.
     may_link: bool,
     wanted_bytes: u64,
-    /// For each mount, the number of new entries until its free inodes are counted again.
-    unchecked_inodes: BTreeMap<Option<PathBuf>, u64>,
-    new_entries: u64,
+    inodes: BTreeMap<Option<PathBuf>, TakenInodes>,
     /// For each mount, the bytes that remain when all requested files have replaced their older
     /// versions.
     rooms: BTreeMap<Option<PathBuf>, u64>,
     pub(crate) awaited: Arc<RequestedFiles>,
     /// Whether a requested file has had a basis in an older snapshot.
     pub(crate) has_bases: bool,
+}
+
+/// The new entries on one mount.
+#[derive(Clone, Copy, Default)]
+struct TakenInodes {
+    all: u64,
+    /// Number of further entries until the free inodes are counted again.
+    unchecked: u64,
 }
 
 /// A file of a pack that has arrived, or that has failed.
@@ -86,8 +95,7 @@ impl FileRequester {
             is_dry_run: open.dry_run,
             may_link: open.delete && !open.dry_run,
             wanted_bytes: 0,
-            unchecked_inodes: BTreeMap::new(),
-            new_entries: 0,
+            inodes: BTreeMap::new(),
             rooms: BTreeMap::new(),
             awaited: Arc::new(RequestedFiles::new()),
             has_bases: false,
@@ -115,19 +123,28 @@ impl FileRequester {
     /// Counts the inode for a new `path`. Fails if it would come out of the reserve.
     pub(super) fn take_inode(&mut self, root: &TargetDir, path: &Path) -> Result<(), EntryFailure> {
         let mount = root.staging.mount_of(path);
-        let dir = root.base_path.join(mount.as_deref().unwrap_or(Path::new("")));
-        let unchecked = self.unchecked_inodes.entry(mount).or_default();
-        if *unchecked == 0 {
+        let mut taken = self.inodes.get(&mount).copied().unwrap_or_default();
+        if taken.unchecked == 0 {
             // The other requested files replace an older version.
-            let pending = self.new_entries.min(self.awaited.count() as u64);
-            let reserve = self.service.options.min_free_space;
-            let spare = spare_inodes(&*self.service.vfs, &dir, reserve, pending)
+            let pending = taken.all.min(self.awaited.count() as u64);
+            let spare = self
+                .spare_inodes(root, mount.as_deref(), pending)
                 .map_err(|why| EntryFailure::new(FailureReason::StorageFull, why))?;
-            *unchecked = spare.min(MAX_UNCHECKED_INODES);
+            taken.unchecked = spare.min(MAX_UNCHECKED_INODES);
         }
-        *unchecked -= 1;
-        self.new_entries += 1;
+        self.inodes
+            .insert(mount, TakenInodes { all: taken.all + 1, unchecked: taken.unchecked - 1 });
         Ok(())
+    }
+
+    fn spare_inodes(
+        &self,
+        root: &TargetDir,
+        mount: Option<&Path>,
+        pending: u64,
+    ) -> Result<u64, String> {
+        let dir = root.base_path.join(mount.unwrap_or(Path::new("")));
+        spare_inodes(&*self.service.vfs, &dir, self.service.options.min_free_space, pending)
     }
 
     /// Requests a file, if the limits of the policy allow it and it can fit. It will free `freed`
@@ -183,7 +200,9 @@ impl FileRequester {
         &self,
         root: &TargetDir,
         pack: &mut Vec<UnpackedFile>,
+        has_staged_files: bool,
     ) -> Vec<UnpackedFile> {
+        let borrowed = if has_staged_files { 0 } else { BORROWED_INODES };
         let mut may_free = self.awaited.are_in_progress();
         let mut measured = None;
         for (at, UnpackedFile { entry, content }) in pack.iter_mut().enumerate() {
@@ -193,11 +212,13 @@ impl FileRequester {
                 continue;
             };
             let mount = root.staging.mount_of(&wanted.path);
-            measured.take_if(|(known, _)| *known != mount);
-            match &mut measured
-                .get_or_insert_with(|| (mount.clone(), self.room(root, mount.as_deref())))
-                .1
-            {
+            measured.take_if(|(known, _, _)| *known != mount);
+            let (_, room, inodes) = measured.get_or_insert_with(|| {
+                let inodes = self.spare_inodes(root, mount.as_deref(), 0).unwrap_or(0);
+                (mount.clone(), self.room(root, mount.as_deref()), inodes.max(borrowed))
+            });
+            match room {
+                Ok(_) if *inodes == 0 => return pack.split_off(at),
                 Ok(room) if may_free && wanted.size + OVERHEAD > *room => {
                     return pack.split_off(at);
                 }
@@ -206,6 +227,7 @@ impl FileRequester {
                 }
                 Ok(room) => {
                     *room = room.saturating_sub(wanted.size + OVERHEAD);
+                    *inodes -= 1;
                     may_free = true;
                 }
                 Err(why) => *content = Err(why.clone()),
