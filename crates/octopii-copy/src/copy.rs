@@ -4,7 +4,6 @@ mod held_entries;
 pub(crate) mod ledger;
 mod locks;
 mod outcome_queue;
-mod quorum;
 mod together;
 mod versions;
 mod window;
@@ -12,6 +11,7 @@ mod window;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -29,7 +29,6 @@ use self::held_entries::HeldEntries;
 use self::ledger::OutcomeLedger;
 use self::locks::OwnLocks;
 use self::outcome_queue::{OutcomeQueue, OutputPosition};
-use self::quorum::QuorumCopies;
 pub(crate) use self::together::IN_ORDER;
 use self::together::Lane;
 use crate::event::{Event, TransferKind};
@@ -63,6 +62,9 @@ struct GroupMember {
     locked_out: oneshot::Sender<Outcome>,
 }
 
+/// The instance of a receiver, or its address if no attempt has connected.
+type ReceivingProcess = Result<u64, SocketAddr>;
+
 /// A shared transfer that is due.
 struct TransferGroup {
     item: usize,
@@ -91,8 +93,8 @@ pub(crate) struct Scheduler<'a> {
     relaying: Vec<watch::Sender<()>>,
     /// For each peer, when its latest run of items, or its latest successful transfer, has begun.
     progressed: Vec<Cell<Instant>>,
-    /// Only with a quorum.
-    copies: Option<QuorumCopies>,
+    /// For each item and process, the peer whose copy counts in the quorum.
+    holders: RefCell<BTreeMap<(usize, ReceivingProcess), usize>>,
     locks: OwnLocks,
     /// Holds at most one group for each peer.
     due: mpsc::UnboundedSender<TransferGroup>,
@@ -149,7 +151,7 @@ impl<'a> Scheduler<'a> {
             relaying: peers.iter().map(|_| watch::Sender::new(())).collect(),
             progressed: vec![Cell::new(Instant::now()); peers.len()],
             peers,
-            copies: job.plan.options.quorum().map(|_| QuorumCopies::default()),
+            holders: RefCell::default(),
             locks: OwnLocks::default(),
             due,
             groups: Cell::new(Some(groups)),
@@ -298,6 +300,18 @@ impl<'a> Scheduler<'a> {
         }
     }
 
+    /// Fails if the copy of `item` in this `process` has counted for another peer of the quorum.
+    fn count_once(&self, at: usize, item: usize, process: ReceivingProcess) -> Result<(), Error> {
+        let holder = *self.holders.borrow_mut().entry((item, process)).or_insert(at);
+        if holder == at {
+            return Ok(());
+        }
+        Err(Error::failed(format!(
+            "this is the same peer as {}, and counts only once in the quorum: name it once",
+            self.peers[holder].name()
+        )))
+    }
+
     /// Copies one item. Repeats a sent directory as long as its lock can end by itself.
     async fn copy_alone(&self, at: usize, item: usize, peer: Reached) {
         let other_end = &self.peers[at];
@@ -385,9 +399,10 @@ impl<'a> Scheduler<'a> {
         let members = RefCell::new(members.into_iter().enumerate().collect::<BTreeMap<_, _>>());
         let record = |position, mut outcome: Outcome| {
             let Some(member) = members.borrow_mut().remove(&position) else { return };
-            if let Some(copies) = &self.copies
+            let process = outcome.instance.ok_or(member.peer.1);
+            if self.job.plan.options.quorum().is_some()
                 && outcome.failure().is_none()
-                && let Err(error) = copies.count(item, &member.peer)
+                && let Err(error) = self.count_once(member.at, item, process)
             {
                 outcome = Outcome::failed(source, &member.peer.0, Cause::Other, &error);
             }
@@ -402,13 +417,7 @@ impl<'a> Scheduler<'a> {
                 self.record(member.at, item, outcome);
             }
         };
-        let transfer = self.transfer(self.job, source, &peers, TransferKind::Item, &record);
-        let Some(copies) = &self.copies else { return transfer.await };
-        tokio::select! {
-            biased;
-            never = copies.identify(self.job.node.endpoint(), &peers) => match never {},
-            () = transfer => {}
-        }
+        self.transfer(self.job, source, &peers, TransferKind::Item, &record).await;
     }
 
     /// Makes one transfer in the direction of the item. Passes each outcome on with the position of

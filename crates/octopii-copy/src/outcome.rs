@@ -44,6 +44,9 @@ pub struct Outcome {
     /// The transfer that has made the copy of a directory.
     #[serde(skip)]
     pub(crate) transfer: Option<TransferId>,
+    /// The process of the receiver that has answered the latest attempt.
+    #[serde(skip)]
+    pub(crate) instance: Option<u64>,
     /// What only one kind of item has.
     #[serde(flatten)]
     pub content: Content,
@@ -152,6 +155,7 @@ impl Outcome {
             bulk_tcp_bytes: 0,
             seconds: 0.0,
             transfer: None,
+            instance: None,
             content,
         }
     }

@@ -1,5 +1,6 @@
 //! The transfers of `octopii send`: one item to its peers, or many small files in a bundle.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -8,6 +9,7 @@ use std::sync::Arc;
 use octopii_ssh::internal::Error;
 use octopii_transfer::internal::Bundle;
 use octopii_transfer::{ChunkSource, Receipt, Source, TransferError, TransferPlan};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::event::{Event, TransferKind};
@@ -37,6 +39,13 @@ pub(crate) async fn item(
     options.set_quorum(None);
     let reporter = TransferReporter::begin(job, &item.path, peers, kind, &mut options);
 
+    // A receiver can close its connection right after its acknowledgement.
+    let instances = Arc::new(Mutex::new(BTreeMap::new()));
+    let noted = Arc::clone(&instances);
+    options.on_connected(Arc::new(move |addr, connection| {
+        noted.lock().insert(addr, connection.instance());
+    }));
+
     let mut is_open = vec![true; peers.len()];
     let mut on_answer = |addr, answer| {
         // A command can name one peer twice.
@@ -52,7 +61,8 @@ pub(crate) async fn item(
             Answer::IsNeeded(result) => result
                 .map(|is_needed| Outcome::planned(item, name, is_needed, item.size.unwrap_or(0))),
         };
-        let outcome = outcome.unwrap_or_else(|error| Outcome::of_error(item, name, error));
+        let mut outcome = outcome.unwrap_or_else(|error| Outcome::of_error(item, name, error));
+        outcome.instance = instances.lock().get(&addr).copied().flatten();
         on_outcome(at, reporter.complete(addr, outcome));
     };
     if let Err(error) = transfer(job, item, peers, options, &mut on_answer).await {

@@ -21,7 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii_sha256::internal::HashCache;
 use octopii_transport::internal::WorkClass;
-use octopii_transport::{Address, NodeId};
+use octopii_transport::{Address, Connection, NodeId};
 use octopii_vfs::internal::ChangedDirs;
 use tokio::time::Instant;
 
@@ -66,6 +66,7 @@ pub(crate) const MAX_LINK_DEST: usize = 4095;
 
 pub(crate) type OnMixed = Arc<dyn Fn() + Send + Sync>;
 type OnAccepted = Arc<dyn Fn() + Send + Sync>;
+type OnConnected = Arc<dyn Fn(SocketAddr, &Connection) + Send + Sync>;
 type OnHashed = Arc<dyn Fn(Digest) + Send + Sync>;
 type OnEntry = Arc<dyn Fn(SocketAddr, &Path, &EntryOutcome) + Send + Sync>;
 type OnResult = Arc<dyn Fn(Address, Result<Receipt, TransferError>) + Send + Sync>;
@@ -108,6 +109,7 @@ macro_rules! options {
             pub(crate) on_hashed: Option<OnHashed>,
             pub(crate) on_result: Option<OnResult>,
             pub(crate) on_arrived: Option<OnArrived>,
+            pub(crate) on_connected: Option<OnConnected>,
             pub(crate) on_accepted: Option<OnAccepted>,
             /// The start of a push that has waited for its turn. Its time limits count from then.
             pub(crate) started: Option<Instant>,
@@ -124,6 +126,7 @@ macro_rules! options {
                     is_part_of_directory: false,
                     hash_cache: HashCache::default(),
                     started: None,
+                    on_connected: None,
                     on_accepted: None,
                     on_hashed: None,
                     on_result: None,
@@ -379,9 +382,22 @@ impl TransferPlan {
         self
     }
 
+    /// Sets the callback that gets the connection of each attempt, after the address of its peer.
+    #[doc(hidden)]
+    pub fn on_connected(&mut self, callback: OnConnected) -> &mut Self {
+        self.on_connected = Some(callback);
+        self
+    }
+
     /// Returns the time from which the time limits of a transfer count that begins now.
     pub(crate) fn start_time(&self) -> Instant {
         self.started.unwrap_or_else(Instant::now)
+    }
+
+    pub(crate) fn report_connected(&self, peer: SocketAddr, connection: &Connection) {
+        if let Some(callback) = &self.on_connected {
+            callback(peer, connection);
+        }
     }
 
     pub(crate) fn report_accepted(&self) {

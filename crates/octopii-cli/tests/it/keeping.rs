@@ -167,15 +167,33 @@ fn many_files_do_not_each_wait_for_a_dead_peer() {
     );
 }
 
+/// Returns a further address of the UDP port at `addr`, for one client.
+fn second_address(addr: std::net::SocketAddr) -> String {
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let own = socket.local_addr().unwrap();
+    std::thread::spawn(move || {
+        let (mut packet, mut client) = ([0; 1 << 16], own);
+        while let Ok((len, from)) = socket.recv_from(&mut packet) {
+            if from != addr {
+                client = from;
+            }
+            socket.send_to(&packet[..len], if from == addr { client } else { addr }).unwrap();
+        }
+    });
+    own.to_string()
+}
+
 #[test]
 fn two_names_of_one_peer_are_no_quorum() {
     let (home, addr) = (Home::new(), free_addresses(1)[0]);
     let _receiver = home.start(&["recv", "in", "--bind", &addr.to_string()]);
     std::fs::write(home.path().join("file"), "content").unwrap();
-    let peers = [addr.to_string(), format!("localhost:{}", addr.port())];
-    let sent = home.command(&["send", "--quorum", "2", "file"]).args(peers).output().unwrap();
-    assert_eq!(sent.status.code(), Some(1), "{sent:?}");
-    assert!(stdout(&sent).contains("counts only once"), "{sent:?}");
+    for other in [format!("localhost:{}", addr.port()), second_address(addr)] {
+        let peers = [addr.to_string(), other];
+        let sent = home.command(&["send", "--quorum", "2", "file"]).args(peers).output().unwrap();
+        assert_eq!(sent.status.code(), Some(1), "{sent:?}");
+        assert!(stdout(&sent).contains("counts only once"), "{sent:?}");
+    }
 }
 
 #[test]

@@ -206,6 +206,7 @@ impl TreeSender {
             };
             let walk = wait_for_descriptor(executor, &self.plan, begin_walk).await?;
             let connection = self.shared.connect(self.addr, self.plan.node_id).await?;
+            self.plan.report_connected(self.addr, &connection);
             let error = match self.run(&connection, walk, &slot).await {
                 Ok(received) => return Ok(received),
                 Err(TransferError::PeerFailed { refusal, .. })

@@ -338,6 +338,7 @@ impl SendSession {
     ) -> Result<Option<(Acknowledgement, OpenStream)>, TransferError> {
         self.report(Phase::Connecting);
         let connection = self.shared.connect(self.addr, self.plan.node_id).await?;
+        self.plan.report_connected(self.addr, &connection);
         self.connected.store(true, Ordering::Relaxed);
         loop {
             // The receiver has separate slots for the files of a directory.

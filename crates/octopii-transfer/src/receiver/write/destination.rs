@@ -7,7 +7,6 @@ use bytes::Bytes;
 use octopii_sha256::internal::Sha256;
 
 use crate::protocol::{AckLevel, OfferExtension, ResumePoint};
-use crate::receiver::inodes::spare_inodes;
 use crate::receiver::partial::journal::{Journal, JournalEntry, JournalHeader, ResumedContent};
 use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::partial::shared_syncs;
@@ -66,15 +65,6 @@ impl OpenDestination {
         let target = match to {
             Destination::File { dir, name, existing } => {
                 let name = decode_name(name);
-                let replaces = || {
-                    *existing == Existing::Replace && with.vfs.metadata(&dir.join(&name)).is_ok()
-                };
-                if !with.has_parent
-                    && let Err(why) = spare_inodes(&*with.vfs, dir, with.min_free_space, 0)
-                    && !replaces()
-                {
-                    return Err(TransferError::storage_full(why));
-                }
                 let cover = |file| with.layout.cover(file);
                 let mut temporary = match resume {
                     None => PartialFile::create(&with.vfs, dir)?.behind(cover)?,
