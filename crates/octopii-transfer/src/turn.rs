@@ -91,9 +91,10 @@ impl PeerTurns {
         self.offers.available_permits() == 0
     }
 
-    /// Returns whether the peer serves no transfer, and an open offer will show when that ends.
+    /// Returns whether the peer hangs, and an open offer will show when that ends.
     pub(crate) fn is_tried_again(&self) -> bool {
-        self.offers.available_permits() < MAX_OFFERS && self.news.lock().obstacle.is_some()
+        let hangs = matches!(self.news.lock().obstacle, Some(TransferError::Stalled { .. }));
+        hangs && self.requests.in_flight() == 0 && self.offers.available_permits() < MAX_OFFERS
     }
 
     /// Returns whether the peer has accepted one of these transfers. Its address is then right, so
