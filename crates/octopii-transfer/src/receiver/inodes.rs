@@ -9,6 +9,14 @@ const BYTES_PER_INODE: u64 = 64 << 10;
 
 const MAX_RESERVED: u64 = 8192;
 
+const MAX_BORROWED: u64 = 64;
+
+/// Returns the number of inodes that new versions can use until they have replaced the older ones,
+/// even out of the reserve.
+pub(crate) fn borrowable_inodes(vfs: &dyn Vfs, dir: &Path) -> u64 {
+    (vfs.free_inodes(dir).unwrap_or(u64::MAX) / 2).clamp(1, MAX_BORROWED)
+}
+
 /// Returns the number of entries that `dir` can take, beyond `pending` ones. Fails with the reason
 /// if it can take none.
 pub(crate) fn spare_inodes(

@@ -362,7 +362,7 @@ keys! { |draft, value|
     config.transfer.max_unfinished_memory = value.size(..=1 << 40)?;
     /// Disk space that incoming transfers must leave free, so that the node can still write its
     /// Raft log and snapshots. They also leave one inode for each 64 KiB of it, up to 8,192.
-    /// Updates of existing files can borrow a few of those.
+    /// The update of a directory can borrow a few of those, for files without hard links.
     config.transfer.min_free_space = value.size(..)?;
     /// The node accepts a sparse file larger than this only if the file would fit on the disk with
     /// its holes filled in. The size of a file includes its holes.

@@ -18,6 +18,7 @@ use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::blocks::zero_pages::{PageRun, ZeroPageMap};
 use crate::protocol::queued::Queued;
 use crate::protocol::relay::RelayEncodings;
+use crate::receiver::inodes::spare_inodes;
 use crate::receiver::partial::identity::{PartialIdentity, PartialNaming, for_any_sender};
 use crate::receiver::partial::journal::JournalHeader;
 use crate::receiver::partial::name::PartialName;
@@ -374,6 +375,10 @@ pub(crate) fn reserve_space(
     announced: AnnouncedContent,
     have: u64,
 ) -> Result<bool, TransferError> {
+    if !with.has_parent {
+        spare_inodes(&*with.vfs, temporary.dir(), with.min_free_space, 0)
+            .map_err(TransferError::storage_full)?;
+    }
     let AnnouncedContent { size: Some(size), stored, .. } = announced else { return Ok(false) };
     if size == 0 {
         return Ok(true);

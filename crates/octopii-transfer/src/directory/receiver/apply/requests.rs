@@ -15,7 +15,7 @@ use crate::directory::protocol::{OMITTED_DIGEST, PackedFile};
 use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
 use crate::directory::receiver::target_dir::TargetDir;
-use crate::receiver::inodes::spare_inodes;
+use crate::receiver::inodes::{borrowable_inodes, spare_inodes};
 use crate::receiver::state::ReceiverState;
 
 /// Disk space that a small file can take beyond its size, for its last block and its name.
@@ -23,9 +23,6 @@ const OVERHEAD: u64 = 8 << 10;
 
 /// Maximum number of new entries between two counts of the free inodes, which others take too.
 const MAX_UNCHECKED_INODES: u64 = 256;
-
-/// Number of reserved inodes that new versions can use, until they have replaced the older ones.
-const BORROWED_INODES: u64 = 64;
 
 /// The files that a transfer has requested, and the space that they take. All methods block.
 pub(crate) struct FileRequester {
@@ -127,24 +124,15 @@ impl FileRequester {
         if taken.unchecked == 0 {
             // The other requested files replace an older version.
             let pending = taken.all.min(self.awaited.count() as u64);
-            let spare = self
-                .spare_inodes(root, mount.as_deref(), pending)
+            let dir = mount_dir(root, mount.as_deref());
+            let reserve = self.service.options.min_free_space;
+            let spare = spare_inodes(&*self.service.vfs, &dir, reserve, pending)
                 .map_err(|why| EntryFailure::new(FailureReason::StorageFull, why))?;
             taken.unchecked = spare.min(MAX_UNCHECKED_INODES);
         }
         self.inodes
             .insert(mount, TakenInodes { all: taken.all + 1, unchecked: taken.unchecked - 1 });
         Ok(())
-    }
-
-    fn spare_inodes(
-        &self,
-        root: &TargetDir,
-        mount: Option<&Path>,
-        pending: u64,
-    ) -> Result<u64, String> {
-        let dir = root.base_path.join(mount.unwrap_or(Path::new("")));
-        spare_inodes(&*self.service.vfs, &dir, self.service.options.min_free_space, pending)
     }
 
     /// Requests a file, if the limits of the policy allow it and it can fit. It will free `freed`
@@ -202,7 +190,6 @@ impl FileRequester {
         pack: &mut Vec<UnpackedFile>,
         has_staged_files: bool,
     ) -> Vec<UnpackedFile> {
-        let borrowed = if has_staged_files { 0 } else { BORROWED_INODES };
         let mut may_free = self.awaited.are_in_progress();
         let mut measured = None;
         for (at, UnpackedFile { entry, content }) in pack.iter_mut().enumerate() {
@@ -214,8 +201,11 @@ impl FileRequester {
             let mount = root.staging.mount_of(&wanted.path);
             measured.take_if(|(known, _, _)| *known != mount);
             let (_, room, inodes) = measured.get_or_insert_with(|| {
-                let inodes = self.spare_inodes(root, mount.as_deref(), 0).unwrap_or(0);
-                (mount.clone(), self.room(root, mount.as_deref()), inodes.max(borrowed))
+                let (vfs, dir) = (&*self.service.vfs, mount_dir(root, mount.as_deref()));
+                let reserve = self.service.options.min_free_space;
+                let spare = spare_inodes(vfs, &dir, reserve, 0).unwrap_or(0);
+                let borrowed = if has_staged_files { 0 } else { borrowable_inodes(vfs, &dir) };
+                (mount.clone(), self.room(root, mount.as_deref()), spare.max(borrowed))
             });
             match room {
                 Ok(_) if *inodes == 0 => return pack.split_off(at),
@@ -239,7 +229,7 @@ impl FileRequester {
     /// Returns the free space of a mount beyond the reserve, in bytes.
     pub(crate) fn room(&self, root: &TargetDir, mount: Option<&Path>) -> Result<u64, EntryFailure> {
         let vfs = &*self.service.vfs;
-        let dir = root.base_path.join(mount.unwrap_or(Path::new("")));
+        let dir = mount_dir(root, mount);
         let reserve = self.service.options.min_free_space;
         Ok(vfs.free_space(&dir).map_err(failed("checking the free space"))?.saturating_sub(reserve))
     }
@@ -248,4 +238,8 @@ impl FileRequester {
         let why = crate::error::lack_of_space(size, room, self.service.options.min_free_space);
         EntryFailure::new(FailureReason::StorageFull, why)
     }
+}
+
+fn mount_dir(root: &TargetDir, mount: Option<&Path>) -> PathBuf {
+    root.base_path.join(mount.unwrap_or(Path::new("")))
 }
