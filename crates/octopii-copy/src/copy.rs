@@ -62,8 +62,12 @@ struct GroupMember {
     locked_out: oneshot::Sender<Outcome>,
 }
 
-/// The instance of a receiver, or its address if no attempt has connected.
-type ReceivingProcess = Result<u64, SocketAddr>;
+/// A copy of an item that counts in its quorum.
+struct CountedCopy {
+    at: usize,
+    addr: SocketAddr,
+    instance: Option<u64>,
+}
 
 /// A shared transfer that is due.
 struct TransferGroup {
@@ -93,8 +97,8 @@ pub(crate) struct Scheduler<'a> {
     relaying: Vec<watch::Sender<()>>,
     /// For each peer, when its latest run of items, or its latest successful transfer, has begun.
     progressed: Vec<Cell<Instant>>,
-    /// For each item and process, the peer whose copy counts in the quorum.
-    holders: RefCell<BTreeMap<(usize, ReceivingProcess), usize>>,
+    /// For each item, if the job has a quorum.
+    copies: RefCell<BTreeMap<usize, Vec<CountedCopy>>>,
     locks: OwnLocks,
     /// Holds at most one group for each peer.
     due: mpsc::UnboundedSender<TransferGroup>,
@@ -151,7 +155,7 @@ impl<'a> Scheduler<'a> {
             relaying: peers.iter().map(|_| watch::Sender::new(())).collect(),
             progressed: vec![Cell::new(Instant::now()); peers.len()],
             peers,
-            holders: RefCell::default(),
+            copies: RefCell::default(),
             locks: OwnLocks::default(),
             due,
             groups: Cell::new(Some(groups)),
@@ -300,15 +304,20 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Fails if the copy of `item` in this `process` has counted for another peer of the quorum.
-    fn count_once(&self, at: usize, item: usize, process: ReceivingProcess) -> Result<(), Error> {
-        let holder = *self.holders.borrow_mut().entry((item, process)).or_insert(at);
-        if holder == at {
+    /// Fails if another peer has counted with the same address or the same process.
+    fn count_once(&self, item: usize, copy: CountedCopy) -> Result<(), Error> {
+        let mut copies = self.copies.borrow_mut();
+        let copies = copies.entry(item).or_default();
+        let is_same = |other: &&CountedCopy| {
+            other.addr == copy.addr || (copy.instance.is_some() && other.instance == copy.instance)
+        };
+        let Some(first) = copies.iter().find(is_same) else {
+            copies.push(copy);
             return Ok(());
-        }
+        };
         Err(Error::failed(format!(
             "this is the same peer as {}, and counts only once in the quorum: name it once",
-            self.peers[holder].name()
+            self.peers[first.at].name()
         )))
     }
 
@@ -399,10 +408,11 @@ impl<'a> Scheduler<'a> {
         let members = RefCell::new(members.into_iter().enumerate().collect::<BTreeMap<_, _>>());
         let record = |position, mut outcome: Outcome| {
             let Some(member) = members.borrow_mut().remove(&position) else { return };
-            let process = outcome.instance.ok_or(member.peer.1);
+            let copy =
+                CountedCopy { at: member.at, addr: member.peer.1, instance: outcome.instance };
             if self.job.plan.options.quorum().is_some()
                 && outcome.failure().is_none()
-                && let Err(error) = self.count_once(member.at, item, process)
+                && let Err(error) = self.count_once(item, copy)
             {
                 outcome = Outcome::failed(source, &member.peer.0, Cause::Other, &error);
             }
