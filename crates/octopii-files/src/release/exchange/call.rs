@@ -24,8 +24,8 @@ pub type OnProgress = Arc<dyn Fn(TreeProgress) + Send + Sync>;
 /// One response to such a call.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Step {
-    /// The work continues.
-    Working(TreeProgress),
+    /// The fields of a [`TreeProgress`].
+    Working([u64; 4], bool),
     /// The work has succeeded.
     Done,
 }
@@ -44,7 +44,11 @@ pub fn respond(
     work: BoxFuture<'static, Result<(), Status>>,
     progress: Arc<Mutex<TreeProgress>>,
 ) -> TransferCallResponses {
-    let working = move || Ok(Step::Working(*progress.lock()));
+    let working = move || {
+        let TreeProgress { found, found_bytes, settled, settled_bytes, complete } =
+            *progress.lock();
+        Ok(Step::Working([found, found_bytes, settled, settled_bytes], complete))
+    };
     let first = working();
     let work = work.map(|ended| ended.map(|()| Step::Done).map_err(Status::into_own));
     let rest = stream::unfold(Some((work, working)), async |state| {
@@ -76,8 +80,12 @@ impl TransferCall {
 
     /// Waits for the end of the work.
     pub async fn finish(mut self, on_progress: Option<&OnProgress>) -> Result<(), Status> {
-        while let Step::Working(progress) = self.next().await? {
-            on_progress.inspect(|report| report(progress));
+        while let Step::Working([found, found_bytes, settled, settled_bytes], complete) =
+            self.next().await?
+        {
+            on_progress.inspect(|report| {
+                report(TreeProgress { found, found_bytes, settled, settled_bytes, complete });
+            });
         }
         Ok(())
     }
@@ -91,4 +99,18 @@ impl TransferCall {
 /// Returns whether another attempt can succeed without a change by the user.
 pub fn is_transient(status: &Status) -> bool {
     status.code == Code::Unavailable || status.code.is_outcome_unknown()
+}
+
+#[cfg(test)]
+mod tests {
+    use octopii_rpc::{Codec, Json};
+
+    use super::*;
+
+    /// These calls name their fields, so another type with the same numbers is another message.
+    #[test]
+    fn progress_has_the_shape_that_0_1_6_reads() {
+        let step = Json::encode(&Step::Working([1, 2, 3, 4], true)).unwrap();
+        assert_eq!(step, br#"{"Working":[[1,2,3,4],true]}"#);
+    }
 }
