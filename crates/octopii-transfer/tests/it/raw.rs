@@ -113,6 +113,18 @@ pub(crate) fn opening_with(
     size: Option<u64>,
     block: u32,
 ) -> Vec<u8> {
+    opening_with_meta(id, key, purpose, size, block, &[])
+}
+
+/// The same, with metadata too.
+pub(crate) fn opening_with_meta(
+    id: u128,
+    key: Option<[u8; 16]>,
+    purpose: &str,
+    size: Option<u64>,
+    block: u32,
+    meta: &[u8],
+) -> Vec<u8> {
     let flags = 2 | u8::from(size.is_some()) | if key.is_some() { 8 } else { 0 };
     let body = [
         &[flags][..],
@@ -121,9 +133,10 @@ pub(crate) fn opening_with(
         &size.unwrap_or(0).to_le_bytes(),
         &[purpose.len() as u8],
         &1u16.to_le_bytes(),
-        &0u32.to_le_bytes(),
+        &(meta.len() as u32).to_le_bytes(),
         purpose.as_bytes(),
         b"f",
+        meta,
         key.as_ref().map_or(&[], |key| &key[..]),
         &[0],
     ]

@@ -140,8 +140,9 @@ async fn only_a_sender_that_asks_for_reports_waits_in_the_queue() {
 
     let mut asking = RawTree::silent(&a.endpoint, &b).await;
     asking.write(&[open_message(128, 9, b"asking"), message(ALIVE, &[0])].concat()).await;
+    // Bit 33 says that the running directory is one of this sender.
     for _ in 0..10 {
-        assert_eq!(asking.read().await, (QUEUED, vec![1, 0, 0, 0, 0, 0, 0, 0x80]));
+        assert_eq!(asking.read().await, (QUEUED, vec![1, 0, 0, 0, 2, 0, 0, 0x80]));
     }
     drop(running);
     let mut tag = QUEUED;

@@ -1,7 +1,6 @@
 //! Chunks of packs, with messages written by hand.
 
 use std::fs;
-use std::time::Duration;
 
 use octopii_testkit::simulated;
 use octopii_transfer::{
@@ -13,7 +12,7 @@ use super::raw_tree::{
 };
 use crate::compressed::frame;
 use crate::nodes::{Node, names, quick};
-use crate::raw::message;
+use crate::raw::{REFUSE, Raw, message, opening_with_meta};
 use crate::recording::RecordingVfs;
 use crate::sending::{Adjust, Sending, plan_for};
 
@@ -34,14 +33,8 @@ async fn ship(
     chunk: Vec<u8>,
 ) -> Result<Receipt, TransferError> {
     let meta = large_meta(TransferId(tree), number);
-    // Also limits the time for which a refused chunk is offered again.
-    let idle_timeout = Duration::from_secs(2);
-    let options = plan_for("octopii.packs").with(|it| {
-        it.set_meta(meta)
-            .set_ack(Some(AckLevel::Verified))
-            .set_resume(false)
-            .set_idle_timeout(idle_timeout)
-    });
+    let options = plan_for("octopii.packs")
+        .with(|it| it.set_meta(meta).set_ack(Some(AckLevel::Verified)).set_resume(false));
     a.transfer.send(b.addr(), &ChunkSource::Memory(chunk.into()), options).await
 }
 
@@ -74,10 +67,13 @@ async fn unpack_assigns_files_to_entries() {
     ship(&a, &b, 7, 6, wrong).await.unwrap();
     assert_eq!(beside(&b).len(), 2);
     // The receiver accepts no further chunk before these are unpacked, and no number twice.
-    let again = |number| ship(&a, &b, 7, number, chunk.clone());
-    let (fifth, sixth, seventh) = tokio::join!(again(5), again(6), again(7));
-    for outcome in [fifth, sixth, seventh] {
-        assert_eq!(refused(outcome), FailureCode::Busy);
+    for number in [5, 6, 7] {
+        let meta = large_meta(TransferId(7), number);
+        let offer =
+            opening_with_meta(number.into(), None, "octopii.packs", Some(1), 1 << 16, &meta);
+        let mut raw = Raw::open(&a.endpoint, b.addr()).await;
+        raw.write(&offer).await;
+        raw.expect_failure(REFUSE, 6).await;
     }
     hand.write(&unpack(5, 0, false, &[0, u64::MAX, 1])).await;
     hand.write(&unpack(5, first.len() as u64, true, &[2])).await;
