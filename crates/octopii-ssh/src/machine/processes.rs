@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::{fs, io};
 
-use rustix::process::{Pid, getpid};
+use rustix::io::Errno;
+use rustix::process::{Pid, WaitId, WaitIdOptions, getpid, waitid};
 
 /// The fields of `/proc/PID/stat` that relate a process to others. An id is 0 if it lies outside of
 /// the PID namespace.
@@ -43,14 +44,14 @@ impl ProcessStat {
     }
 }
 
-/// A snapshot of all processes by their parent.
+/// A snapshot of processes by their parent. It has at least those below this process.
 #[derive(Debug)]
 pub struct ProcessTree {
     children: BTreeMap<i32, Vec<Pid>>,
 }
 
 impl ProcessTree {
-    /// Reads one file for each process of the machine.
+    /// Reads one file for each process of the machine, unless this process has no child.
     pub fn read() -> io::Result<Self> {
         // The numbers of another namespace would name other processes.
         let own = getpid().as_raw_pid().to_string();
@@ -59,6 +60,11 @@ impl ProcessTree {
         }
 
         let mut children = BTreeMap::<_, Vec<_>>::new();
+        let only_look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        if matches!(waitid(WaitId::All, only_look), Err(Errno::CHILD)) {
+            return Ok(Self { children });
+        }
+
         for entry in fs::read_dir("/proc")? {
             let name = entry?.file_name();
             let Some(pid) = name.to_str().and_then(|name| Pid::from_raw(name.parse().ok()?)) else {
