@@ -171,6 +171,13 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
     /// and fails with `AlreadyExists` otherwise.
     fn rename(&self, from: &Path, to: &Path, replace: bool) -> io::Result<()>;
 
+    /// Ends a batch of renames, and does the work that they share. After an error, the state of
+    /// their files is unknown.
+    #[doc(hidden)]
+    fn finish_renames(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Removes the name of a file, symlink or special file.
     ///
     /// Always looks up the parent directory anew, so a directory that was moved away keeps its

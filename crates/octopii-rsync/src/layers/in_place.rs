@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use octopii_transfer::display_path;
 use octopii_transfer::internal::rules::{Inode, Overlay, SetMetadata};
-use octopii_vfs::Timestamp;
 use octopii_vfs::{self as vfs, DirHandle, FileHandle, OpenMode, VfsDir, VfsFile, VfsInode};
+use octopii_vfs::{Attributes, Timestamp};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -28,6 +28,15 @@ pub(crate) struct InPlaceLayer {
     is_sparse: bool,
     report: PartialWriteReporter,
     expected: Mutex<PendingRewrites>,
+    unsynced: Mutex<Vec<WrittenFile>>,
+}
+
+/// A file that has its new content, and gets its metadata after a sync of its file system.
+#[derive(Debug)]
+struct WrittenFile {
+    rewrite: Arc<InPlaceRewrite>,
+    source: Inode,
+    after_write: Attributes,
 }
 
 /// Tells the user about a file that a failed write has left mixed.
@@ -69,7 +78,14 @@ impl InPlaceLayer {
         is_sparse: bool,
         report: PartialWriteReporter,
     ) -> Self {
-        Self { dir, backups, is_sparse, report, expected: Mutex::default() }
+        Self {
+            dir,
+            backups,
+            is_sparse,
+            report,
+            expected: Mutex::default(),
+            unsynced: Mutex::default(),
+        }
     }
 
     /// Lets the file at `path` keep its inode. The result must take the place of `setter` in the
@@ -100,7 +116,7 @@ impl InPlaceLayer {
         }
     }
 
-    fn write(&self, hidden: &Path, rewrite: &InPlaceRewrite) -> io::Result<()> {
+    fn write(&self, hidden: &Path, rewrite: Arc<InPlaceRewrite>) -> io::Result<()> {
         let source = rewrite.source.lock().take().ok_or(io::ErrorKind::InvalidData)?;
         let arrived = self.dir.open(hidden, OpenMode::ReadWrite)?;
         let old = self.open_writable(&rewrite.path)?;
@@ -115,19 +131,48 @@ impl InPlaceLayer {
             backups.copy_before_write(&rewrite.path)?;
         }
 
+        let shares_sync = self.shares_sync(&rewrite.path, &*old)?;
         let running = WRITES.begin(&rewrite.path)?;
         let new: &dyn VfsFile = pieces.as_ref().map_or(&*arrived, |pieces| pieces);
         self.overwrite(new, pieces.as_ref(), &*old, &rewrite.path)?;
+        if !shares_sync {
+            old.sync_data().inspect_err(|_| self.report_mixed(&rewrite.path))?;
+        }
         drop(running);
 
-        // The time tells the next run that the file is complete.
-        rewrite.setter.set(old.inode(), &source);
-        // The file can be mounted from another file system, which no sync of the receiver covers.
-        old.sync_all()?;
+        // The time tells the next run that the file is complete, so it follows the sync.
+        if shares_sync {
+            let after_write = old.inode()?.status()?.attributes;
+            self.unsynced.lock().push(WrittenFile { rewrite, source, after_write });
+        } else {
+            rewrite.setter.set(old.inode(), &source);
+            old.sync_all()?;
+        }
         self.dir.remove_file(hidden)
     }
 
-    /// Gives `old` the content of `new`. Durable when this returns.
+    /// Returns whether a sync of the destination covers `file`, which can be mounted from another
+    /// file system.
+    fn shares_sync(&self, path: &Path, file: &dyn VfsFile) -> io::Result<bool> {
+        let (device, _) = self.dir.attributes(path.parent().unwrap_or(path))?.id;
+        Ok(self.dir.is_file_system_sync_reliable() && file.version()?.device == device)
+    }
+
+    /// Opens the inode of a file, unless another program has changed it since its write.
+    fn open_unchanged(&self, file: &WrittenFile) -> io::Result<Box<dyn VfsInode>> {
+        let inode = self.dir.open_inode(&file.rewrite.path)?;
+        let content = |it: &Attributes| (it.id, it.len, it.modified);
+        if content(&inode.status()?.attributes) != content(&file.after_write) {
+            return Err(io::Error::other("another program has changed it: repeat the command"));
+        }
+        Ok(inode)
+    }
+
+    fn report_mixed(&self, path: &Path) {
+        (self.report.0)(Change::Error(mixed(path)));
+    }
+
+    /// Gives `old` the content of `new`.
     fn overwrite(
         &self,
         new: &dyn VfsFile,
@@ -148,11 +193,7 @@ impl InPlaceLayer {
         }
 
         let written = self.copy_differences(new, pieces, old, 0..len.min(before.len));
-        let written = written.and_then(|()| old.set_len(len)).and_then(|()| old.sync_data());
-        if written.is_err() {
-            (self.report.0)(Change::Error(mixed(path)));
-        }
-        written
+        written.and_then(|()| old.set_len(len)).inspect_err(|_| self.report_mixed(path))
     }
 
     /// The owner of a read-only file can replace it without the option, so that must work here too.
@@ -237,9 +278,26 @@ impl vfs::DirLayer for InPlaceLayer {
     fn rename(&self, from: &Path, to: &Path, replace: bool) -> io::Result<()> {
         let rewrite = self.expected.lock().by_path.get(to).cloned();
         match rewrite {
-            Some(rewrite) => self.write(from, &rewrite),
+            Some(rewrite) => self.write(from, rewrite),
             None => self.dir.rename(from, to, replace),
         }
+    }
+
+    fn finish_renames(&self) -> io::Result<()> {
+        let files = std::mem::take(&mut *self.unsynced.lock());
+        if files.is_empty() {
+            return Ok(());
+        }
+
+        if let Err(error) = self.dir.sync_file_system() {
+            files.iter().for_each(|file| self.report_mixed(&file.rewrite.path));
+            return Err(error);
+        }
+        for file in &files {
+            file.rewrite.setter.set(self.open_unchanged(file), &file.source);
+        }
+        // The receiver may sync only the directories, if it has entered another file system since.
+        self.dir.sync_file_system()
     }
 }
 
@@ -262,5 +320,63 @@ impl SetMetadata for InPlaceRewrite {
 
     fn prepare_directory(&self, target: io::Result<Box<dyn VfsInode>>, source: &Inode) {
         self.setter.prepare_directory(target, source);
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "prepares real files")]
+mod tests {
+    use std::fs;
+
+    use octopii_vfs::{RealVfs, Vfs};
+
+    use super::*;
+
+    /// Records the syncs of the file system, and whether each file could get its metadata.
+    #[derive(Debug)]
+    struct Steps(DirHandle, Mutex<Vec<&'static str>>);
+
+    impl vfs::DirLayer for Steps {
+        fn inner(&self) -> &dyn VfsDir {
+            &*self.0
+        }
+
+        fn is_file_system_sync_reliable(&self) -> bool {
+            true
+        }
+
+        fn sync_file_system(&self) -> io::Result<()> {
+            self.1.lock().push("sync");
+            Ok(())
+        }
+    }
+
+    impl SetMetadata for Steps {
+        fn set(&self, target: io::Result<Box<dyn VfsInode>>, _: &Inode) {
+            self.1.lock().push(if target.is_ok() { "time" } else { "error" });
+        }
+
+        fn prepare_directory(&self, _: io::Result<Box<dyn VfsInode>>, _: &Inode) {}
+    }
+
+    #[test]
+    fn files_get_their_times_between_two_shared_syncs() {
+        let dir = tempfile::tempdir().unwrap();
+        let steps = Arc::new(Steps(RealVfs.open_dir(dir.path()).unwrap(), Mutex::default()));
+        let report = PartialWriteReporter(Arc::new(|_| panic!("no file is mixed")));
+        let layer = InPlaceLayer::new(steps.clone(), None, false, report);
+        for (entry, name) in (0..).zip(["a", "b", "c"]) {
+            fs::write(dir.path().join(name), "old").unwrap();
+            fs::write(dir.path().join("hidden"), "newer").unwrap();
+            let rewrite = layer.expect(entry, name.as_ref(), steps.clone());
+            let (modified, attributes) = (Timestamp::default(), <_>::default());
+            *rewrite.source.lock() = Some(Inode { mode: 0, modified, owner: None, attributes });
+            layer.rename("hidden".as_ref(), name.as_ref(), true).unwrap();
+        }
+        fs::write(dir.path().join("b"), "of another program").unwrap();
+
+        layer.finish_renames().unwrap();
+        assert_eq!(*steps.1.lock(), ["sync", "time", "error", "time", "sync"]);
+        assert_eq!(fs::read(dir.path().join("c")).unwrap(), b"newer");
     }
 }

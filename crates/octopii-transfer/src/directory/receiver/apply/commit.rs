@@ -237,6 +237,7 @@ impl CommitBatch {
                 self.rename(file);
             }
         }
+        self.base.finish_renames()?;
         let closing = self.create_hard_links(deferred);
         let synced = self.close_directories(closing)?;
         self.sync_names(&synced)
