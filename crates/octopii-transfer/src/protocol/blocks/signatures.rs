@@ -50,6 +50,16 @@ impl PieceSize {
         self.average() / 4
     }
 
+    /// Returns the minimum and the "average" for FastCDC. It does not read the bytes below the
+    /// minimum, so large pieces get a high one, and end soon after it.
+    fn cutting(self) -> [u64; 2] {
+        if self.0 >= Self::COARSE.0 {
+            [self.average() / 4 * 3, self.average() / 2]
+        } else {
+            [self.shortest(), self.average()]
+        }
+    }
+
     fn longest(self) -> u64 {
         self.average() * 4
     }
@@ -128,10 +138,8 @@ impl PieceCutter {
     /// Cuts as long as `needed` bytes are left, and returns the length of the pieces. With fewer
     /// bytes than the longest piece, the end is not final.
     fn cut(&mut self, bytes: &[u8], needed: usize, mut found: impl FnMut(u64, &[u8])) -> usize {
-        let [shortest, average, longest] =
-            [self.size.shortest(), self.size.average(), self.size.longest()]
-                .map(|len| len as usize);
-        let mut ends = FastCDC::new(bytes, shortest, average, longest);
+        let [minimum, average] = self.size.cutting().map(|len| len as usize);
+        let mut ends = FastCDC::new(bytes, minimum, average, self.size.longest() as usize);
         let mut end = 0;
         while bytes.len() - end >= needed
             && let Some(piece) = ends.next()
@@ -323,6 +331,10 @@ mod tests {
             let shifted = cut(&[&[7; 1000], &content[..]].concat(), size, 1 << 20);
             assert_eq!(shifted[shifted.len() - 15..], pieces[pieces.len() - 15..]);
         }
+        // FastCDC does not document a minimum above its average.
+        let coarse = cut(&content, PieceSize::COARSE, 1 << 20);
+        assert!(coarse[..coarse.len() - 1].iter().all(|(len, _)| *len >= 48 << 10));
+        assert!((27..=34).contains(&coarse.len()), "{}", coarse.len());
         assert_eq!(
             cut(&content, PieceSize::LARGEST, 1 << 20),
             cut(&content, PieceSize::LARGEST, 99_999)
