@@ -47,7 +47,7 @@ pub(super) fn transport_among(words: &'static [&str]) -> impl TypedValueParser<V
     PossibleValuesParser::new(words).try_map(|word| word.parse())
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, clap::Parser)]
 pub(crate) struct RemoteArgs {
     /// Version of the command that has logged in
     pub(crate) command_version: String,
