@@ -123,6 +123,31 @@ def test_copy_keeps_its_version_through_a_switch_and_the_death_of_its_node(site,
     assert (site.copy / "page").read_bytes() == b"old"
 
 
+def test_small_files_share_a_request(site):
+    files = {f"page{n}": str(n).encode() * n for n in range(300)}
+    site.put(**files, page5_large=LARGE)
+    requests = []
+    with site.client(lambda request, _: requests.append(request)) as client:
+        client.releases.get(site.name, site.copy)
+    assert len(requests) == 5
+    copied = {path.name: path.read_bytes() for path in site.copy.iterdir()}
+    assert copied == {**files, "page5_large": LARGE}
+
+
+@pytest.mark.parametrize("kept", [b"one", b"on", b"one???"])
+def test_response_with_fewer_or_damaged_files_is_completed(site, kept):
+    site.put(a=b"one", b=b"two", c=b"three")
+    first = [httpx.Response(200, content=kept)]
+
+    def after(request, _):
+        if first and "octopii-following-files" in request.headers:
+            return first.pop()
+
+    with site.client(after) as client:
+        client.releases.get(site.name, site.copy)
+    assert [(site.copy / name).read_bytes() for name in "abc"] == [b"one", b"two", b"three"]
+
+
 @pytest.mark.parametrize("damage", [b"evil", b"go", b""])
 def test_damaged_file_comes_from_another_node(site, damage):
     version = site.put(page=b"good")

@@ -213,7 +213,7 @@ class Nodes:
         key = (os.getpid(), node)
         if (lookup := self._lookups.get(key)) is None:
             try:
-                lookup = self._lookups[key] = _in_thread(node.resolved)
+                lookup = self._lookups[key] = in_thread(node.resolved)
             except RuntimeError:
                 # Python starts no thread while it exits.
                 return node.resolved()
@@ -259,7 +259,7 @@ class Nodes:
         """
         check()
         if (name := node.name) not in attempts or attempts[name].done():
-            attempts[name] = _in_thread(send)
+            attempts[name] = in_thread(send)
         attempt = attempts[name]
         while not futures.wait([attempt], _CHECK_PERIOD).done:
             try:
@@ -327,7 +327,7 @@ def _fail(refusal: Error, may_have_run: bool) -> NoReturn:
     raise refusal
 
 
-def _in_thread(work: Callable[[], T]) -> futures.Future[T]:
+def in_thread(work: Callable[[], T]) -> futures.Future[T]:
     attempt: futures.Future[T] = futures.Future()
 
     def run() -> None:

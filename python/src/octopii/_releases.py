@@ -3,21 +3,32 @@
 import errno
 import functools
 import hashlib
+import itertools
 import os
 import tempfile
+from collections.abc import Sequence
+from concurrent import futures
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import httpx
 
 from ._errors import Error
-from ._nodes import Nodes, Repeat
+from ._nodes import Nodes, Repeat, in_thread
 from ._paths import refuse_tilde
 from ._values import decode, segment
 
 _PIECE = 8 << 20
 """Bytes of a file in one request. This bounds the memory, and what a failed node costs."""
+
+_BATCH = 4 << 20
+"""Bytes of several files in one request."""
+
+_BATCH_FILES = 4096
+
+_SYNCS_AT_ONCE = 16
+"""Concurrent syncs share the commits of the file system's journal."""
 
 _ATTEMPTS = 3
 """Number of downloads of a file that has the wrong digest."""
@@ -120,35 +131,50 @@ class Releases:
                     path.chmod(entry.mode)
                 elif entry.kind == "link":
                     path.symlink_to(os.fsdecode(entry.target))
-                else:
-                    # The number, unlike `current`, means the same files after a switch.
-                    self._download(f"{release}/{number}/{segment(entry.path)}", entry, path)
-            for entry in entries:
-                if entry.kind == "directory":
-                    _sync(root / os.fsdecode(entry.path))
+            # The number, unlike `current`, means the same files after a switch.
+            self._download_all(f"{release}/{number}", entries, root)
+            _sync_all(entries, root)
             root.rename(final)
         _sync(final.parent)
         return number
 
-    def _download(self, url: str, entry: _Entry, path: Path) -> None:
-        with path.open("xb") as file:
-            for _ in range(_ATTEMPTS):
-                file.seek(0)
-                digest, piece = hashlib.sha256(), None
-                for start in range(0, entry.size, _PIECE):
-                    size = min(_PIECE, entry.size - start)
-                    read = functools.partial(_checked_piece, size)
-                    span = {"Range": f"bytes={start}-{start + size - 1}"}
-                    piece = self._nodes.request("GET", url, Repeat.FREELY, read, headers=span)
-                    digest.update(piece.content)
-                    file.write(piece.content)
-                if digest.hexdigest() == entry.sha256:
-                    file.flush()
-                    path.chmod(entry.mode)
-                    os.fsync(file.fileno())
-                    return
-                if piece:
-                    self._nodes.leave(piece)
+    def _download_all(self, version: str, entries: Sequence[_Entry], root: Path) -> None:
+        files = sorted((it for it in entries if it.kind == "file"), key=lambda it: it.path)
+        done = 0
+        while done < len(files):
+            batch = _first_batch(files[done : done + _BATCH_FILES])
+            contents = self._download_batch(version, batch) if len(batch) > 1 else [b""]
+            for entry, content in zip(files[done : done + len(contents)], contents, strict=True):
+                with (root / os.fsdecode(entry.path)).open("xb") as file:
+                    if hashlib.sha256(content).hexdigest() == entry.sha256:
+                        file.write(content)
+                    else:
+                        self._download(version, entry, file)
+            done += len(contents)
+
+    def _download_batch(self, version: str, batch: Sequence[_Entry]) -> Sequence[bytes]:
+        """Returns the contents of the first files. The node chooses how many."""
+        url = f"{version}/{segment(batch[0].path)}"
+        headers = {"Octopii-Following-Files": str(len(batch) - 1)}
+        read = functools.partial(_split, batch)
+        return self._nodes.request("GET", url, Repeat.FREELY, read, headers=headers)
+
+    def _download(self, version: str, entry: _Entry, file: BinaryIO) -> None:
+        url = f"{version}/{segment(entry.path)}"
+        for _ in range(_ATTEMPTS):
+            file.seek(0)
+            digest, piece = hashlib.sha256(), None
+            for start in range(0, entry.size, _PIECE):
+                size = min(_PIECE, entry.size - start)
+                read = functools.partial(_checked_piece, size)
+                span = {"Range": f"bytes={start}-{start + size - 1}"}
+                piece = self._nodes.request("GET", url, Repeat.FREELY, read, headers=span)
+                digest.update(piece.content)
+                file.write(piece.content)
+            if digest.hexdigest() == entry.sha256:
+                return
+            if piece:
+                self._nodes.leave(piece)
         message = (
             f"the downloaded file {os.fsdecode(entry.path)!r} has the wrong SHA-256: "
             "run `octopii release verify` to check the copies in the cluster"
@@ -176,7 +202,7 @@ def _manifest_of(found: Any) -> tuple[int, list[_Entry]]:
             entries[path] = _Entry(kind, path, target=decode(listed["target"]))
         else:
             mode, size = listed["mode"] & 0o777, int(listed["size"])
-            entries[path] = _Entry(kind, path, mode, size, listed["sha256"])
+            entries[path] = _Entry("file", path, mode, size, listed["sha256"])
     return int(found["version"]), [*entries.values()]
 
 
@@ -186,9 +212,40 @@ def _checked_piece(size: int, response: httpx.Response) -> httpx.Response:
     return response
 
 
-def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
+def _first_batch(files: Sequence[_Entry]) -> Sequence[_Entry]:
+    """Returns the first files that fit into one request."""
+    ends = itertools.accumulate(entry.size for entry in files)
+    return files[: sum(1 for _ in itertools.takewhile(lambda end: end <= _BATCH, ends))]
+
+
+def _split(batch: Sequence[_Entry], response: httpx.Response) -> list[bytes]:
+    body = response.read()
+    ends = [end for end in itertools.accumulate(it.size for it in batch) if end <= len(body)]
+    if not ends or ends[-1] != len(body):
+        raise ValueError(f"got {len(body)} bytes, which is not the size of the requested files")
+    return [body[start:end] for start, end in itertools.pairwise([0, *ends])]
+
+
+def _sync_all(entries: Sequence[_Entry], root: Path) -> None:
+    """Gives the files their modes, and makes files and directories durable."""
+    waiting = [entry for entry in entries if entry.kind != "link"]
+
+    def sync(share: Sequence[_Entry]) -> None:
+        for entry in share:
+            _sync(root / os.fsdecode(entry.path), entry.mode)
+
+    shares = (waiting[first::_SYNCS_AT_ONCE] for first in range(_SYNCS_AT_ONCE))
+    threads = [in_thread(functools.partial(sync, share)) for share in shares if share]
+    # After an error, the directory is removed. No thread may still work in it then.
+    for thread in futures.wait(threads).done:
+        thread.result()
+
+
+def _sync(path: Path, mode: int | None = None) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
     try:
+        if mode is not None:
+            os.fchmod(descriptor, mode)
         os.fsync(descriptor)
     finally:
         os.close(descriptor)

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 
-use axum::http::{HeaderMap, Method, Uri};
-use axum::response::Response;
+use axum::http::{HeaderMap, Method, Uri, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use octopii::internal::{self, HeldVersion, ManifestEntryKind};
 use octopii::transfer::Digest;
 use percent_encoding::percent_decode_str;
@@ -14,10 +15,12 @@ use utoipa::ToSchema;
 use super::conditions::read_if;
 use super::files::{content, entries};
 use super::json::{Data, parse_number};
-use super::response::{JSON, encode, whole};
+use super::response::{BINARY, JSON, encode, streamed, whole};
 use super::url::query;
 use crate::caller::Caller;
 use crate::error::ApiError;
+
+const FOLLOWING_FILES: &str = "octopii-following-files";
 
 #[derive(Serialize, ToSchema)]
 pub(super) struct ReleaseList {
@@ -216,6 +219,7 @@ pub(super) async fn list_version(
         ("version" = String, Path, pattern = "^(current|[0-9]+)$"),
         ("path" = String, Path, min_length = 1),
         ("Range" = Option<String>, Header, nullable = false, description = "A single byte range, such as bytes=100-"),
+        ("Octopii-Following-Files" = Option<u32>, Header, nullable = false, description = "Append the contents of up to this many further regular files, in the byte order of their paths, and ignore the other headers. The node can append fewer files, or none, so compare the length with the sizes in the file list"),
         ("If-Range" = Option<String>, Header, nullable = false, description = "Apply the Range header only if the version has this ETag. Otherwise, return the whole file"),
         ("If-Match" = Option<String>, Header, nullable = false, description = "Return the file only if the version has one of these ETags"),
         ("If-None-Match" = Option<String>, Header, nullable = false, description = "You get 304 if \
@@ -234,9 +238,31 @@ pub(super) async fn download_from_version(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let (held, path) = open(&caller, &uri).await?;
+    if let Some(count) = headers.get(FOLLOWING_FILES) {
+        let invalid = || ApiError::invalid("Octopii-Following-Files must be a number of files");
+        let count = parse_number(count.as_bytes()).ok_or_else(invalid)?;
+        return with_following_files(&caller, held, path, count).await;
+    }
+
     let tag = tag(&held);
     let file = held.file(path).await?;
     read_if(&headers, &tag, None, async { Ok(content(file, &tag, &method, &headers)) }).await
+}
+
+async fn with_following_files(
+    caller: &Caller,
+    held: HeldVersion,
+    path: Vec<u8>,
+    count: u64,
+) -> Result<Response, ApiError> {
+    let count = count.try_into().unwrap_or(usize::MAX);
+    let following = caller.hold_response(held.files_after(path.clone(), count).await?)?;
+    let first = held.file(path).await?;
+
+    let size = first.size();
+    let length = [(header::CONTENT_LENGTH, size + following.len() as u64)];
+    let pieces = first.read(0..size).err_into().chain(stream::iter([Ok(following)]));
+    Ok((length, streamed(BINARY, pieces)).into_response())
 }
 
 /// Returns the `ETag` of a version and of all its files, which is the same on every member. There

@@ -129,6 +129,33 @@ async fn a_client_reads_one_version_from_any_member() {
 }
 
 #[tokio::test]
+async fn a_download_can_have_the_following_files() {
+    let (cluster, source) = (Cluster::start(1).await, tempfile::tempdir().unwrap());
+    let user = cluster.user().await;
+    fs::create_dir(source.path().join("b")).unwrap();
+    symlink("a", source.path().join("c")).unwrap();
+    for (path, content) in [("a", "1"), ("b/x", "3"), ("b.txt", "2"), ("d", ""), ("e", "4")] {
+        fs::write(source.path().join(path), content).unwrap();
+    }
+    fs::write(source.path().join("f"), vec![0; 5 << 20]).unwrap();
+    let version = cluster.nodes[0].releases().put("site", source.path()).await.unwrap().version();
+    let get = async |count| {
+        let headers = [("octopii-following-files", count)];
+        user.send("GET /v1/releases/site/current/a", &headers, "").await
+    };
+
+    for (count, contents) in [("0", "1"), ("2", "123"), ("4", "1234"), ("99", "1234")] {
+        assert_eq!(get(count).await.body, contents, "{count}");
+    }
+    get("all").await.fails(400, "invalid_argument");
+
+    let damaged = place(&cluster, 0, version).join("files/b/x");
+    fs::set_permissions(&damaged, Permissions::from_mode(0o644)).unwrap();
+    fs::write(damaged, "9").unwrap();
+    assert_eq!(get("99").await.body, "12");
+}
+
+#[tokio::test]
 async fn no_path_leads_out_of_a_version() {
     let (cluster, dir) = (Cluster::start(1).await, tempfile::tempdir().unwrap());
     let (user, source, secret) =

@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::io;
+use std::ops::Bound;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -26,6 +27,10 @@ use crate::release::replicator::ReleaseReplicator;
 
 /// Maximum number of entries in one page of a list.
 const PAGE: usize = 64;
+
+/// Maximum number of files, and of their bytes, that can follow another file in one response.
+const MAX_FOLLOWING: usize = 4096;
+const MAX_FOLLOWING_BYTES: u64 = 4 << 20;
 
 /// An open, committed version. It counts as a fetch of its reader.
 pub struct HeldVersion {
@@ -143,6 +148,32 @@ impl HeldVersion {
                 async move { executor.blocking(read).await }
             });
         Ok(pages.boxed())
+    }
+
+    /// Returns the verified contents of up to `count` regular files whose paths sort after `path`.
+    /// Stops at a limit, and before a damaged file: its own download then reports it.
+    #[compile_once]
+    pub async fn files_after(&self, path: Vec<u8>, count: usize) -> Result<Vec<u8>, Status> {
+        let replicator = Arc::clone(&self.replicator);
+        let manifest = self.manifest.clone();
+        let files = self.files.clone();
+        let content = self.content;
+        let read = move || {
+            let list = replicator.file_lists.get(content, &manifest).map_err(unreadable)?;
+            let later = list.range((Bound::Excluded(path), Bound::Unbounded));
+            let regular = later.filter_map(|(path, expected)| Some((path, expected.as_ref()?)));
+
+            let mut contents = Vec::new();
+            for (path, expected) in regular.take(count.min(MAX_FOLLOWING)) {
+                let open = || files.open(Path::new(OsStr::from_bytes(path)), OpenMode::Read);
+                let fits = expected.size <= MAX_FOLLOWING_BYTES - contents.len() as u64;
+                if !(fits && open().is_ok_and(|file| expected.append(&file, &mut contents))) {
+                    break;
+                }
+            }
+            Ok(contents)
+        };
+        self.executor.blocking(read).await
     }
 
     /// Opens a regular file. Follows no links, not even on the way. The download fails before its

@@ -10,6 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, try_unfold};
 use octopii_rpc::{Code, Status};
 use octopii_sha256::internal::Sha256;
+use octopii_transfer::Digest;
 use octopii_transport::Executor;
 use octopii_vfs::{FileHandle, FileVersion};
 use parking_lot::Mutex;
@@ -68,6 +69,19 @@ impl fmt::Debug for ContentCheck {
 impl ExpectedContent {
     pub(crate) fn new(size: u64, digest: [u8; 32]) -> Self {
         Self { size, digest, verified: Mutex::new(None) }
+    }
+
+    /// Appends the content of `file` to `out`, if it is readable and right. Returns whether it is.
+    /// Blocks.
+    pub fn append(&self, file: &FileHandle, out: &mut Vec<u8>) -> bool {
+        let mut content = vec![0; self.size as usize];
+        let is_right = file.len().is_ok_and(|len| len == self.size)
+            && file.read_exact_at(&mut content, 0).is_ok()
+            && Digest::of(&content).0 == self.digest;
+        if is_right {
+            out.append(&mut content);
+        }
+        is_right
     }
 }
 
