@@ -319,6 +319,7 @@ pub fn start_alone<'a>(
         let local = node::start(executor, identity, network, &permit).await?;
 
         local.node().set_bulk_route(BulkRoute::Memory(MemoryLink::default()));
+        local.node().transfer_service().receive_whole_files();
         let connected = timeout(silence, node::connect(local.node(), own)).await;
         if let Err(error) = connected.map_err(io::Error::from).flatten() {
             local.close().await;

@@ -401,6 +401,13 @@ impl Transfer {
         self.receiver().has_one_user.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
+    /// Offers senders no older version to compare with. For a service whose senders are in this
+    /// process, where the comparison costs more than the content.
+    #[doc(hidden)]
+    pub fn receive_whole_files(&self) {
+        self.receiver().wants_whole_files.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// Notes that this node is fetching from `peer`, so that the directories of many fetches wait
     /// for each other and share their syncs. Keep the result until the fetch has ended.
     #[doc(hidden)]

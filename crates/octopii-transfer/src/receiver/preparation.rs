@@ -6,6 +6,7 @@
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use octopii_vfs::{FileKind, OpenMode, Vfs};
@@ -329,7 +330,7 @@ impl AdmittedOffer {
 
     /// Returns the older version of `path` that the sender can refer to.
     fn older_version(&self, path: &Path, existing: Existing) -> Option<OlderVersion> {
-        if !self.body.extension.differences {
+        if !self.body.extension.differences || self.shared.wants_whole_files.load(Relaxed) {
             return None;
         }
 

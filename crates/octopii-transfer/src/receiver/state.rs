@@ -73,6 +73,7 @@ pub(crate) struct ReceiverState {
     pub(crate) finder: Arc<PartialFileFinder>,
     /// See [`StorageResources::has_one_user`].
     pub(crate) has_one_user: Arc<AtomicBool>,
+    pub(crate) wants_whole_files: Arc<AtomicBool>,
 }
 
 /// Larger transfers that chunks are a part of.
@@ -233,6 +234,7 @@ impl ReceiverState {
             sweeper: PartialFileSweeper::new(service),
             finder: PartialFileFinder::new(vfs),
             has_one_user: Arc::default(),
+            wants_whole_files: Arc::default(),
         }
     }
 
