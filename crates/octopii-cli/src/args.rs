@@ -168,18 +168,6 @@ impl Command {
         };
         parse::peers(LOCAL_NODES).is_ok_and(|local| local == target.nodes.concat())
     }
-
-    /// Returns whether the command opens a port for a bulk connection. A service opens no port
-    /// unasked.
-    pub(crate) fn listens_for_bulk(&self) -> bool {
-        match self {
-            Self::Send(_) | Self::Get(_) => true,
-            Self::Release(release) => {
-                matches!(release.command, ReleaseCommand::Put(_) | ReleaseCommand::Get { .. })
-            }
-            _ => false,
-        }
-    }
 }
 
 #[derive(Debug, Clone, ClapArgs)]

@@ -179,7 +179,6 @@ fn run(output: Output, command: Command) -> Result<(), Failure> {
         .map_err(|e| Failure::failed(format!("cannot start threads: {e}")))?;
     let mut cx = CommandContext::new(runtime.clone(), output);
     (cx.endpoint.tcp, cx.endpoint.transport) = command.network();
-    cx.endpoint.listens_for_bulk = command.listens_for_bulk();
     cx.links = command.link_policy();
     let asks_local_nodes = command.asks_local_nodes();
     let outcome = runtime.block_on(async {

@@ -17,7 +17,7 @@ pub fn decode(data: &[u8]) {
         1 => response(bytes),
         2 => match LaneRequest::decode(bytes) {
             Some(LaneRequest::Call(_, request)) => self::request(request),
-            Some(LaneRequest::Cancel(_)) | None => {}
+            Some(LaneRequest::Cancel(_) | LaneRequest::Announce(_)) | None => {}
         },
         3 => match wire::decode_lane_response(bytes) {
             Some((_, LaneResponse::Last(response))) => again(response),

@@ -12,6 +12,7 @@ use std::time::Duration;
 use octopii_macros::compile_once;
 use octopii_transport::internal::ARRIVAL_PERIOD;
 use octopii_transport::{Acceptor, AcceptorTaken, Endpoint, Executor, StreamKind};
+use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
 use crate::Router;
@@ -117,7 +118,11 @@ struct ServerShared {
     router: Router,
     options: ServerOptions,
     admission: Arc<AdmissionControl>,
+    large_lanes: Semaphore,
 }
+
+/// Maximum number of large lanes. Each can hold some MiB of responses that count as written.
+const MAX_LARGE_LANES: usize = 64;
 
 impl Server {
     /// Starts to answer calls on streams of `kind`, with the [check of
@@ -140,6 +145,7 @@ impl Server {
             router,
             options,
             admission: Arc::clone(&admission),
+            large_lanes: Semaphore::new(MAX_LARGE_LANES),
         });
         let accepting =
             endpoint.executor().spawn(accept(acceptor, Arc::clone(&shared))).abort_handle();

@@ -12,8 +12,8 @@ pub(crate) use extras::{
     NOT_YET_ACCEPTED, put_entry, put_lane_extras, put_response_extras, read_response_extras,
 };
 pub(crate) use lane::{
-    LaneRequest, LaneResponse, MAX_LANE_PART, MAX_LANE_REQUEST, MAX_LANE_RESPONSE, OPEN_LANE,
-    decode_lane_response, opens_lane, put_cancel, put_lane_failure, put_lane_response,
+    LaneKind, LaneRequest, LaneResponse, MAX_LANE_REQUEST, decode_lane_response, put_cancel,
+    put_lane_failure, put_lane_response,
 };
 pub(crate) use request::{REQUEST_OVERHEAD, RequestFrame, RequestHead};
 pub(crate) use response::{RESPONSE_OVERHEAD, ResponseFrame, failure_frame, response_head};

@@ -16,7 +16,6 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use octopii_files::internal::{FileNodeBuilder, FileNodeOptions};
 use octopii_transport::Executor;
-use octopii_transport::internal::BulkRoute;
 
 use self::login::{LoginOptions, LoginProgram};
 use self::resources::Resources;
@@ -32,9 +31,6 @@ pub trait Machine: Send + Sync {
 
     /// Returns a node with the socket and the disk of this machine.
     fn node_builder(&self, options: FileNodeOptions) -> io::Result<FileNodeBuilder>;
-
-    /// Returns how a node gets its bulk connections.
-    fn bulk_route(&self) -> BulkRoute;
 
     /// Returns whether this process can bind a UDP socket to `addr`.
     fn can_bind(&self, addr: SocketAddr) -> bool;

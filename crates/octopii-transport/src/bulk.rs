@@ -1,4 +1,4 @@
-//! Bulk connections: a large transfer continues over TCP where the processor limits QUIC.
+//! Bulk connections: a long stream continues over TCP where the processor limits QUIC.
 //!
 //! QUIC pays for each packet of 1,400 bytes, and TCP leaves that work to the kernel and the network
 //! card. So on a short and fast path, one direction of a stream takes a *detour* over a TLS
@@ -70,9 +70,9 @@ pub enum BulkRoute {
     /// All streams stay on QUIC.
     Off,
     /// The endpoint dials its peer. It accepts connections only if it listens on TCP anyway.
-    #[default]
     Dial,
-    /// The endpoint also opens a port for a moment. For a short-lived command.
+    /// The endpoint also opens a port for a moment, only for the address of its peer.
+    #[default]
     Listen,
     /// The peer is in the same process, and has a clone of this link.
     Memory(MemoryLink),
@@ -117,6 +117,10 @@ impl BulkShared {
         *self.route.lock() = route;
     }
 
+    pub(crate) fn chosen_route(&self) -> BulkRoute {
+        self.route.lock().clone()
+    }
+
     pub(crate) fn force_from(&self, offset: u64) {
         *self.forced_from.lock() = Some(offset);
     }
@@ -129,7 +133,7 @@ impl BulkShared {
     /// Returns the route to the peer of `connection`. TCP needs a direct path over UDP beside it,
     /// and a connection in an undecided tunnel can still get one.
     fn route(&self, connection: &Connection) -> BulkRoute {
-        let route = self.route.lock().clone();
+        let route = self.chosen_route();
         let needs_tcp = matches!(route, BulkRoute::Dial | BulkRoute::Listen);
         if needs_tcp && self.path(connection) == DatagramPath::Tunnel {
             BulkRoute::Off

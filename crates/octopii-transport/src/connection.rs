@@ -368,12 +368,27 @@ impl Connection {
     /// Prepares both halves of a new stream for their kind.
     pub(crate) fn set_kind(&self, send: &mut SendStream, recv: &mut RecvStream, kind: StreamKind) {
         send.set_kind(recv, kind);
-        if matches!(kind, StreamKind::Transfer | StreamKind::Tree)
-            && let Some(diverter) = Arc::clone(&self.state.diverters).for_stream(self)
-        {
-            send.set_diverter(diverter);
-            recv.accept_detours(&self.state.bulk.detours);
+        if matches!(kind, StreamKind::Transfer | StreamKind::Tree) {
+            self.allow_detours(send, recv);
         }
+    }
+
+    /// Lets both halves of a stream move to bulk connections. Returns false if all streams of this
+    /// connection stay on QUIC.
+    #[doc(hidden)]
+    pub fn allow_detours(&self, send: &mut SendStream, recv: &mut RecvStream) -> bool {
+        let Some(diverter) = Arc::clone(&self.state.diverters).for_stream(self) else {
+            return false;
+        };
+        send.set_diverter(diverter);
+        recv.accept_detours(&self.state.bulk.detours);
+        true
+    }
+
+    /// Returns `None` if all streams of this connection stay on QUIC.
+    #[doc(hidden)]
+    pub fn bulk_gauge(&self) -> Option<stream::BulkGauge> {
+        Arc::clone(&self.state.diverters).for_stream(self).map(stream::BulkGauge::new)
     }
 
     fn too_many(&self, limit: usize) -> StreamError {

@@ -61,11 +61,12 @@ impl Endpoint {
     /// Selects what carries the connections that this endpoint dials from now on. Default:
     /// [`Transport::Auto`].
     ///
-    /// Only with the default can a large transfer continue on a TCP connection of its own.
+    /// Only with the default can large transfers and calls continue on a TCP connection of their
+    /// own. The endpoint then opens a port for up to two seconds, only for the address of its peer.
     pub fn set_transport(&self, transport: Transport) {
         self.shared.tcp.iter().for_each(|tcp| *tcp.transport.lock() = transport);
         self.set_bulk_route(if transport == Transport::Auto {
-            BulkRoute::Dial
+            BulkRoute::Listen
         } else {
             BulkRoute::Off
         });

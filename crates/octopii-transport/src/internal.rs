@@ -9,6 +9,8 @@ pub use crate::bulk::fuzzing;
 pub use crate::bulk::{BulkRoute, MemoryLink};
 pub use crate::congestion::load::LinkLoad;
 pub use crate::connection::queue::{InFlight, RequestQueue};
+pub use crate::connection::stream::BulkGauge;
+pub use crate::connection::stream::backlog::DetourStatus;
 pub use crate::error::RUNS_OLDER_VERSION;
 pub use crate::expiry::Expiry;
 pub use crate::identity::pem::normalize as normalize_pem;

@@ -12,8 +12,8 @@ pub use octopii_rpc::internal::{Cause, LocalCall, METHODS, describe};
 pub use octopii_transfer::internal::CopyLinks;
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{
-    ARRIVAL_PERIOD, BulkRoute, DescriptorPermit, Expiry, RequestQueue, check_server_renewal,
-    expiry_of, expiry_of_chain, keeps_arriving, normalize_pem, renewal_of, split_revocations,
+    ARRIVAL_PERIOD, DescriptorPermit, Expiry, RequestQueue, check_server_renewal, expiry_of,
+    expiry_of_chain, keeps_arriving, normalize_pem, renewal_of, split_revocations,
 };
 pub use octopii_vfs::FileKind;
 pub use octopii_vfs::internal::{

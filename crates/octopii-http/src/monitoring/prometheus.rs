@@ -78,7 +78,7 @@ impl PrometheusWriter {
         }
         self.counter(
             "bulk_tcp_bytes_total",
-            "Bytes that transfers have sent or received over TCP.",
+            "Bytes that transfers and large calls have sent or received over TCP.",
         )
         .by(
             "direction",
@@ -86,7 +86,7 @@ impl PrometheusWriter {
         );
         self.counter(
             "bulk_tcp_fallbacks_total",
-            "Number of times that an outgoing transfer has fallen back from TCP to QUIC.",
+            "Number of times that outgoing data has fallen back from TCP to QUIC.",
         )
         .value(metrics.bulk_tcp_fallbacks);
         self.counter("http_responses_total", "Responses of the HTTP port.").by(

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use octopii_transport::StreamKind;
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, Connection, Executor};
 
 use super::Client;
@@ -170,6 +171,9 @@ impl<'a> CallAttempt<'a> {
                 return call?.answer().await.into_result();
             }
         }
+        if let Some(call) = self.start_on_large_lane(connection) {
+            return call?.answer().await.into_result();
+        }
         let received = prepared.fresh_metadata();
         let (mut send, mut recv) =
             client.open(connection, method, Shape::Unary, request, prepared).await?;
@@ -204,5 +208,21 @@ impl<'a> CallAttempt<'a> {
     fn start_on_lane(&self, lane: &Arc<Lane>, left: Duration) -> Option<Result<LaneCall, Status>> {
         let head = self.prepared.head(self.method, Shape::Unary, left);
         lane.start(&head, self.request, self.prepared.fresh_metadata())
+    }
+
+    /// Starts a large call of the application on a bulk connection. Returns `None` without one.
+    fn start_on_large_lane(&self, connection: &Connection) -> Option<Result<LaneCall, Status>> {
+        let Self { client, method, request, prepared, .. } = *self;
+        let is_of_application =
+            client.kind == StreamKind::Rpc && prepared.class == WorkClass::Application;
+        if !is_of_application || !client.uses_lanes() || connection.is_lossy() {
+            return None;
+        }
+
+        let executor = self.executor();
+        let max_response = client.shared.options.max_response;
+        let lane = client.shared.lanes.large(connection, request.len(), executor, max_response)?;
+        let head = prepared.head(method, Shape::Unary, prepared.left(executor));
+        lane.start_large(&head, request, prepared.fresh_metadata())
     }
 }

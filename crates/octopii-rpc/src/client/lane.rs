@@ -4,31 +4,34 @@
 //! Large and streaming calls have their own streams, so they do not wait for a lost packet of
 //! another call. On a path with loss, small calls have their own streams too. That begins above 1 %
 //! of loss and 2 ms of round trip, and ends after ten seconds without loss.
+//!
+//! On a fast path, [`large`] calls share a second lane.
 
-use std::collections::BTreeMap;
+mod large;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use octopii_transport::internal::WorkClass;
+use octopii_transport::internal::{DetourStatus, WorkClass};
 use octopii_transport::{Connection, Executor, RecvStream, SendStream, StreamError, StreamKind};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 
+use self::large::QueuedRequest;
 use super::own_stream::{drained, oversized, take_extras, unreadable};
-use crate::wire::{
-    self, LaneResponse, MAX_LANE_RESPONSE, OPEN_LANE, REFUSED, RequestHead, ResponseFrame,
-};
+use crate::wire::{self, LaneKind, LaneResponse, REFUSED, RequestHead, ResponseFrame};
 use crate::{Code, Metadata, ResponseMetadata, Status};
 
 /// Maximum number of request bytes that wait to be written. Beyond it, calls use streams of their
 /// own, where flow control makes them wait.
 const MAX_UNWRITTEN: usize = 64 << 10;
 
-/// Lanes of a client: one for each connection and class of work.
+/// Lanes of a client: one of each kind for each connection and class of work.
 #[derive(Debug, Default)]
-pub(super) struct Lanes(Mutex<BTreeMap<(usize, WorkClass), Arc<Lane>>>);
+pub(super) struct Lanes(Mutex<BTreeMap<(usize, WorkClass, LaneKind), Arc<Lane>>>);
 
 impl Drop for Lanes {
     fn drop(&mut self) {
@@ -39,12 +42,12 @@ impl Drop for Lanes {
 }
 
 impl Lanes {
-    /// Returns the lane on `connection`, if any. A closed lane accepts no calls.
+    /// Returns the small lane on `connection`, if any. A closed lane accepts no calls.
     pub(super) fn in_use(&self, connection: &Connection, class: WorkClass) -> Option<Arc<Lane>> {
-        self.0.lock().get(&(connection.id(), class)).cloned()
+        self.0.lock().get(&(connection.id(), class, LaneKind::Small)).cloned()
     }
 
-    /// Returns the lane on `connection`. Opens one if there is none.
+    /// Returns the small lane on `connection`. Opens one if there is none.
     pub(super) fn on(
         &self,
         connection: &Connection,
@@ -53,22 +56,36 @@ impl Lanes {
         executor: &Executor,
         max_response: usize,
     ) -> Arc<Lane> {
-        let mut lanes = self.0.lock();
-        match lanes.get(&(connection.id(), class)) {
-            Some(lane) if !lane.is_closed() => return Arc::clone(lane),
-            _ => {}
+        let (lane, is_new) = self.open_or_new(connection, class, LaneKind::Small, max_response);
+        if is_new {
+            executor.spawn(run(Arc::clone(&lane), connection.clone(), class, kind));
         }
-        lanes.retain(|_, lane| !lane.is_closed());
-        let lane =
-            Arc::new(Lane { state: Mutex::default(), wake_writer: Notify::new(), max_response });
-        lanes.insert((connection.id(), class), Arc::clone(&lane));
-        executor.spawn(run(Arc::clone(&lane), connection.clone(), class, kind));
         lane
+    }
+
+    /// Also returns whether the lane is new. The caller must then start its task.
+    fn open_or_new(
+        &self,
+        connection: &Connection,
+        class: WorkClass,
+        kind: LaneKind,
+        max_response: usize,
+    ) -> (Arc<Lane>, bool) {
+        let key = (connection.id(), class, kind);
+        let mut lanes = self.0.lock();
+        if let Some(lane) = lanes.get(&key).filter(|lane| !lane.is_closed()) {
+            return (Arc::clone(lane), false);
+        }
+
+        lanes.retain(|_, lane| !lane.is_closed());
+        let lane = Lane { kind, state: Mutex::default(), wake_writer: Notify::new(), max_response };
+        (Arc::clone(lanes.entry(key).or_insert(Arc::new(lane))), true)
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Lane {
+    kind: LaneKind,
     state: Mutex<LaneState>,
     /// Wakes the writer after new requests, or after the lane was closed.
     wake_writer: Notify,
@@ -78,9 +95,15 @@ pub(super) struct Lane {
 #[derive(Debug, Default)]
 struct LaneState {
     unwritten: BytesMut,
+    /// The unwritten calls of a large lane. Their bodies are not copied.
+    queued: VecDeque<QueuedRequest>,
+    /// Set as soon as a large lane dials its bulk connection.
+    detour: Option<DetourStatus>,
+    /// Bytes of the calls that a large lane has left to streams of their own.
+    passed: u64,
     waiting: BTreeMap<u32, WaitingCall>,
     last_id: u32,
-    /// Number of the last written call. Later calls are still in `unwritten`.
+    /// Number of the last written call. Later calls are still in `unwritten` or `queued`.
     written_id: u32,
     answered: bool,
     closed: bool,
@@ -89,6 +112,24 @@ struct LaneState {
 impl LaneState {
     fn is_unused(&self) -> bool {
         self.waiting.is_empty() && self.unwritten.is_empty()
+    }
+
+    fn next_id(&mut self) -> u32 {
+        loop {
+            self.last_id = self.last_id.wrapping_add(1);
+            if !self.waiting.contains_key(&self.last_id) {
+                return self.last_id;
+            }
+        }
+    }
+
+    /// Moves the data of the next write to `batch`.
+    fn take_batch(&mut self, batch: &mut Vec<Bytes>) {
+        if !self.unwritten.is_empty() {
+            batch.push(self.unwritten.split().freeze());
+        }
+        large::take_requests(&mut self.queued, batch);
+        self.written_id = self.queued.front().map_or(self.last_id, |next| next.id.wrapping_sub(1));
     }
 }
 
@@ -133,9 +174,15 @@ impl Drop for LaneCall {
             return;
         }
         let mut state = self.lane.state.lock();
-        if state.waiting.remove(&self.id).is_some() && !state.closed {
-            wire::put_cancel(self.id, &mut state.unwritten);
-            self.lane.wake_writer.notify_one();
+        if state.waiting.remove(&self.id).is_none() || state.closed {
+            return;
+        }
+        match state.queued.iter().position(|request| request.id == self.id) {
+            Some(at) => drop(state.queued.remove(at)),
+            None => {
+                wire::put_cancel(self.id, &mut state.unwritten);
+                self.lane.wake_writer.notify_one();
+            }
         }
     }
 }
@@ -167,16 +214,20 @@ impl Lane {
         if state.closed || state.unwritten.len() > MAX_UNWRITTEN {
             return None;
         }
-        loop {
-            state.last_id = state.last_id.wrapping_add(1);
-            if !state.waiting.contains_key(&state.last_id) {
-                break;
-            }
-        }
-        let id = state.last_id;
+        let id = state.next_id();
         if let Err(status) = head.put_on_lane(id, body, &mut state.unwritten) {
             return Some(Err(status));
         }
+        Some(Ok(self.await_answer(state, id, received)))
+    }
+
+    /// Lets the writer send the call `id`, which `state` has just received.
+    fn await_answer(
+        self: &Arc<Self>,
+        mut state: MutexGuard<'_, LaneState>,
+        id: u32,
+        received: Option<&ResponseMetadata>,
+    ) -> LaneCall {
         let (answer, answered) = oneshot::channel();
         state.waiting.insert(
             id,
@@ -184,7 +235,7 @@ impl Lane {
         );
         drop(state);
         self.wake_writer.notify_one();
-        Some(Ok(LaneCall { lane: Arc::clone(self), id, answer: answered, answered: false }))
+        LaneCall { lane: Arc::clone(self), id, answer: answered, answered: false }
     }
 
     /// Closes the lane. Waiting calls fail with `status`. Calls that were never written fail as not
@@ -192,6 +243,7 @@ impl Lane {
     fn close(&self, status: &Status) {
         let mut state = self.state.lock();
         state.closed = true;
+        state.queued.clear();
         let written_id = state.written_id;
         for (id, waiting) in std::mem::take(&mut state.waiting) {
             let mut status = status.clone();
@@ -267,18 +319,28 @@ impl Lane {
 }
 
 async fn run(lane: Arc<Lane>, connection: Connection, class: WorkClass, kind: StreamKind) {
-    let (send, mut recv) = match connection.open_for(class, kind, &OPEN_LANE, Bytes::new()).await {
-        Ok(streams) => streams,
+    match connection.open_for(class, kind, &lane.kind.opening(), Bytes::new()).await {
+        Ok((send, recv)) => carry_calls(&lane, &connection, kind, send, recv).await,
         // Nothing was sent.
-        Err(e) => return lane.close(&Status::new(Code::Unavailable, e.to_string())),
-    };
+        Err(e) => lane.close(&Status::new(Code::Unavailable, e.to_string())),
+    }
+}
+
+/// Runs an open lane until it ends, and then closes it.
+async fn carry_calls(
+    lane: &Lane,
+    connection: &Connection,
+    kind: StreamKind,
+    send: SendStream,
+    mut recv: RecvStream,
+) {
     // Both run concurrently, so that reading continues while a write waits.
     let end = tokio::select! {
         // Reading comes first, because it detects a lost connection before requests are written to
         // it.
         biased;
-        end = read(&lane, &mut recv) => end,
-        end = write(&lane, send) => end,
+        end = read(lane, &mut recv) => end,
+        end = write(lane, send) => end,
     };
     let status = match end {
         // No caller waits any more.
@@ -309,14 +371,14 @@ enum LaneEnd {
 /// Reads responses until the lane ends. Returns the reason.
 async fn read(lane: &Lane, recv: &mut RecvStream) -> LaneEnd {
     loop {
-        match recv.read_frame(MAX_LANE_RESPONSE).await {
+        match recv.read_frame(lane.kind.max_response()).await {
             Ok(Some(frame)) => {
                 let mut next = Some(frame);
                 while let Some(frame) = next {
                     if !lane.take(frame) {
                         return LaneEnd::Lost(StreamError::UnexpectedEnd);
                     }
-                    next = recv.received_frame(MAX_LANE_RESPONSE);
+                    next = recv.received_frame(lane.kind.max_response());
                 }
             }
             Ok(None) => return LaneEnd::Drained,
@@ -332,23 +394,26 @@ const IDLE: Duration = Duration::from_secs(1);
 /// Writes requests until the lane ends. Returns the reason.
 async fn write(lane: &Lane, mut send: SendStream) -> LaneEnd {
     // One timer for the whole lane. A timer for each call would cost more than writing the call.
-    let mut next_check = std::pin::pin!(sleep(IDLE));
+    let idle = if lane.kind == LaneKind::Large { large::IDLE } else { IDLE };
+    let mut next_check = std::pin::pin!(sleep(idle));
+    let mut batch = Vec::new();
     let mut last_check = None;
     // Whether the latest write has found several calls in progress.
     let mut is_crowded = false;
     loop {
-        let (unwritten, closed) = {
+        batch.clear();
+        let closed = {
             let mut state = lane.state.lock();
-            state.written_id = state.last_id;
-            if !state.unwritten.is_empty() {
+            state.take_batch(&mut batch);
+            if !batch.is_empty() {
                 is_crowded = state.waiting.len() > 1;
             }
-            (state.unwritten.split().freeze(), state.closed)
+            state.closed
         };
         if closed {
             return LaneEnd::Closed;
         }
-        if unwritten.is_empty() {
+        if batch.is_empty() {
             tokio::select! {
                 biased;
                 () = lane.wake_writer.notified() => {}
@@ -362,7 +427,7 @@ async fn write(lane: &Lane, mut send: SendStream) -> LaneEnd {
                         return LaneEnd::Closed;
                     }
                     last_check = Some(state.last_id);
-                    next_check.as_mut().reset(Instant::now() + IDLE);
+                    next_check.as_mut().reset(Instant::now() + idle);
                     continue;
                 }
             }
@@ -370,7 +435,7 @@ async fn write(lane: &Lane, mut send: SendStream) -> LaneEnd {
             if is_crowded {
                 tokio::task::yield_now().await;
             }
-        } else if send.write_small_calls(&mut [unwritten]).await.is_err() {
+        } else if send.write_small_calls(&mut batch).await.is_err() {
             // The reader receives the reason from the peer. Until then, new calls use another lane.
             lane.state.lock().closed = true;
             std::future::pending::<()>().await;
@@ -388,6 +453,7 @@ mod tests {
         let state =
             LaneState { last_id: u32::MAX - 1, written_id: u32::MAX - 1, ..LaneState::default() };
         let lane = Arc::new(Lane {
+            kind: LaneKind::Small,
             state: Mutex::new(state),
             wake_writer: Notify::new(),
             max_response: 100,

@@ -13,7 +13,7 @@ pub struct ClientOptions {
     /// Policy for retries of idempotent calls.
     pub retry: RetryPolicy,
     /// Whether unary calls with requests of at most 4 KiB share one stream to each peer, a lane.
-    /// Default: `true`.
+    /// On a fast local network, larger ones share a second lane, which uses TCP. Default: `true`.
     ///
     /// With many concurrent calls, a lane allows several times as many calls per second. A lost
     /// packet delays all calls on it, however. While

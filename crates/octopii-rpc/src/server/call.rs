@@ -20,8 +20,8 @@ use crate::server::admission::MemoryPermit;
 use crate::server::handler::{AdmittedCall, begin, catch_panic, context, handle};
 use crate::server::{ServerShared, lane};
 use crate::wire::{
-    self, INLINE, NOT_YET_ACCEPTED, REFUSED, REQUEST_OVERHEAD, failure_frame, put_response_extras,
-    response_head,
+    INLINE, LaneKind, NOT_YET_ACCEPTED, REFUSED, REQUEST_OVERHEAD, failure_frame,
+    put_response_extras, response_head,
 };
 use crate::{Body, Cancellation, Code, Reply, Request, Shape, Status};
 
@@ -54,8 +54,9 @@ pub(super) async fn serve(shared: Arc<ServerShared>, incoming: Incoming) {
     }
     let first = read_first(&shared, connection.peer().node_id, &mut recv).await;
     let outcome = match first {
-        Ok((frame, memory)) if memory.is_none() && wire::opens_lane(&frame) => {
-            return lane::serve(shared, connection, send, recv, flushing, is_served).await;
+        Ok((frame, _)) if let Some(kind) = LaneKind::opened_by(&frame) => {
+            let incoming = Incoming { send, recv, connection };
+            return lane::serve(shared, kind, incoming, flushing, is_served).await;
         }
         Ok((frame, _memory)) => {
             run(&shared, &connection, &mut send, recv, frame, &mut deadline).await
@@ -310,7 +311,7 @@ async fn next_request(
     Ok(item.map(|item| (item, memory)))
 }
 
-fn cut_off(error: StreamError) -> Status {
+pub(super) fn cut_off(error: StreamError) -> Status {
     match error {
         StreamError::FrameTooLarge { len, limit } => Status::new(
             Code::InvalidArgument,

@@ -1,4 +1,6 @@
-//! Server's side of lanes: many small calls on one stream, answered in any order.
+//! Server's side of lanes: many unary calls on one stream, answered in any order.
+
+mod requests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -8,20 +10,20 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::FutureExt;
 use octopii_transport::internal::ARRIVAL_PERIOD;
-use octopii_transport::{Connection, RecvStream, SendStream, StreamError};
+use octopii_transport::{Connection, Incoming, SendStream};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use self::requests::{LaneMessage, LaneRequests};
 use crate::call::context::EndOnDrop;
 use crate::call::late;
 use crate::server::ServerShared;
-use crate::server::admission::{CallPermit, FlushGuard};
+use crate::server::admission::{CallPermit, FlushGuard, MemoryPermit};
 use crate::server::handler::{AdmittedCall, begin, context, handle};
 use crate::wire::{
-    INLINE, LaneRequest, MAX_LANE_PART, MAX_LANE_REQUEST, put_lane_extras, put_lane_failure,
-    put_lane_response,
+    INLINE, LaneKind, REFUSED, put_lane_extras, put_lane_failure, put_lane_response,
 };
 use crate::{Body, Cancellation, Code, Reply, Request, ServerOptions, Shape, Status};
 
@@ -36,12 +38,24 @@ const BATCH_CALLS: usize = 256;
 /// already arrived, instead of cutting them off.
 pub(super) async fn serve(
     shared: Arc<ServerShared>,
-    connection: Connection,
-    mut send: SendStream,
-    mut recv: RecvStream,
+    kind: LaneKind,
+    incoming: Incoming,
     flushing: FlushGuard,
     is_served: bool,
 ) {
+    let Incoming { mut send, mut recv, connection } = incoming;
+    let mut _place = None;
+    if kind == LaneKind::Large {
+        _place = shared.large_lanes.try_acquire().ok();
+        if _place.is_none() || !connection.allow_detours(&mut send, &mut recv) {
+            return send.reset(REFUSED);
+        }
+        // An empty frame accepts the lane.
+        let accepting = timeout(shared.options.request_timeout, send.write_frame(&[]));
+        let Ok(Ok(())) = accepting.await else { return };
+    }
+
+    let mut recv = LaneRequests::new(kind, &shared, connection.peer().node_id, recv);
     let remote_addr = connection.remote_addr();
     let queue = Arc::default();
     let running = RunningCalls::default();
@@ -53,7 +67,7 @@ pub(super) async fn serve(
     let mut written = is_served.then(Instant::now);
     let mut held = BatchPermits::default();
     loop {
-        while let Some(batch) = lane.queue.take(&mut held) {
+        while let Some(batch) = lane.queue.take(&mut held, kind.max_part()) {
             for id in held.ended.drain(..) {
                 lane.running.tasks.remove(&id);
             }
@@ -71,8 +85,8 @@ pub(super) async fn serve(
         if stopped && lane.running.tasks.is_empty() {
             break;
         }
-        let frame = tokio::select! {
-            frame = next_frame(&shared, &mut recv) => frame,
+        let message = tokio::select! {
+            message = recv.next() => message,
             () = &mut stopping, if !stopped => {
                 stopped = true;
                 // Refuses the requests that have already arrived.
@@ -87,11 +101,11 @@ pub(super) async fn serve(
                 continue;
             }
         };
-        let Ok(Some(frame)) = frame else { return };
+        let Some(message) = message else { return };
         // The address can change. Reading it for each call would need the lock of the connection
         // each time.
         lane.remote_addr = lane.connection.remote_addr();
-        if !lane.take(frame) || !lane.take_received(&mut recv) {
+        if !lane.take(message) || !lane.take_received(&mut recv) {
             return;
         }
     }
@@ -117,19 +131,6 @@ fn write_limit(options: &ServerOptions) -> Duration {
 /// Time after which a written response has arrived, or the caller is gone.
 const SURELY_ARRIVED: Duration = Duration::from_secs(3);
 
-/// Returns the next frame. Waits for its start without limit, but its rest has a timeout.
-/// Cancel-safe.
-async fn next_frame(
-    shared: &ServerShared,
-    recv: &mut RecvStream,
-) -> Result<Option<Bytes>, StreamError> {
-    if recv.frame_len(MAX_LANE_REQUEST).await?.is_none() {
-        return Ok(None);
-    }
-    let whole = recv.read_frame_within(MAX_LANE_REQUEST, shared.options.request_timeout).await;
-    whole.unwrap_or(Err(StreamError::UnexpectedEnd))
-}
-
 struct LaneServer<'a> {
     shared: &'a Arc<ServerShared>,
     connection: Connection,
@@ -141,45 +142,41 @@ struct LaneServer<'a> {
 impl LaneServer<'_> {
     /// Processes the frames that have arrived, as long as there is room for responses. Returns
     /// `false` if the lane must end.
-    fn take_received(&mut self, recv: &mut RecvStream) -> bool {
-        while self.queue.has_room() {
-            match recv.read_frame(MAX_LANE_REQUEST).now_or_never() {
-                None => break,
-                Some(Ok(Some(frame))) => {
-                    if !self.take(frame) {
-                        return false;
-                    }
-                }
-                Some(Ok(None) | Err(_)) => return false,
+    fn take_received(&mut self, recv: &mut LaneRequests<'_>) -> bool {
+        while self.queue.has_room()
+            && let Some(message) = recv.received()
+        {
+            if !message.is_some_and(|message| self.take(message)) {
+                return false;
             }
         }
         true
     }
 
-    /// Processes one frame. Returns `false` if it is invalid and the lane must end.
-    fn take(&mut self, frame: Bytes) -> bool {
-        match LaneRequest::decode(frame) {
-            Some(LaneRequest::Call(id, frame)) => {
+    /// Processes one message. Returns `false` if it is invalid and the lane must end.
+    fn take(&mut self, message: LaneMessage) -> bool {
+        match message {
+            LaneMessage::Call(id, request) => {
                 if self.running.tasks.contains_key(&id) {
                     return false;
                 }
-                if let Err(status) = self.call(id, frame) {
+                if let Err(status) =
+                    request.and_then(|(frame, memory)| self.call(id, frame, memory))
+                {
                     self.queue.respond(id, (Err(status.declined()), None), None, false);
                 }
-                true
             }
-            Some(LaneRequest::Cancel(id)) => {
+            LaneMessage::Cancel(id) => {
                 if let Some(task) = self.running.tasks.remove(&id) {
                     task.abort();
                     self.queue.state.lock().ended.retain(|ended| *ended != id);
                 }
-                true
             }
-            None => false,
         }
+        true
     }
 
-    fn call(&mut self, id: u32, frame: Bytes) -> Result<(), Status> {
+    fn call(&mut self, id: u32, frame: Bytes, memory: Option<MemoryPermit>) -> Result<(), Status> {
         let now = Instant::now();
         let AdmittedCall { method, head, body, permit, deadline } =
             begin(self.shared, &self.connection, frame, now)?;
@@ -202,6 +199,7 @@ impl LaneServer<'_> {
         let inherited = request.context.inherited();
         let cancellation = ended.0.clone();
         let call = async move {
+            let _memory = memory;
             let result = handle(&handler, request).await.and_then(|reply| match reply {
                 Reply::Whole(body) => Ok(body),
                 Reply::Stream(_) => Err(Status::new(
@@ -355,13 +353,13 @@ impl ResponseQueue {
     }
 
     /// Returns the next data to write: all small responses, and one part of a long one.
-    fn take(&self, held: &mut BatchPermits) -> Option<ResponseBatch> {
+    fn take(&self, held: &mut BatchPermits, max_part: usize) -> Option<ResponseBatch> {
         let mut state = self.state.lock();
         std::mem::swap(&mut state.ended, &mut held.ended);
         let small = state.small.split().freeze();
         let mut part = [Bytes::new(), Bytes::new()];
         if let Some(mut large) = state.large.pop_front() {
-            let len = large.rest.len().min(MAX_LANE_PART);
+            let len = large.rest.len().min(max_part);
             let last = len == large.rest.len();
             put_lane_response(large.id, last, len, &mut state.small);
             part = [state.small.split().freeze(), large.rest.split_to(len)];

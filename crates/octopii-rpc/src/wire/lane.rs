@@ -9,10 +9,9 @@ use super::{
 use crate::wire::RequestHead;
 use crate::{Metadata, Status};
 
-/// Shape that marks a stream as a lane. No call has it.
-const LANE: u8 = 4;
 const LANE_CALL: u8 = 0;
 const LANE_CANCEL: u8 = 1;
+const LANE_ANNOUNCE: u8 = 2;
 /// Length of tag and call number in a frame to the server.
 const LANE_HEAD: usize = 1 + 4;
 
@@ -34,28 +33,63 @@ impl RequestHead<&str, &Metadata> {
         out.put_slice(body);
         Ok(())
     }
+
+    /// Returns all bytes that precede the body of a call on a large lane.
+    pub(crate) fn announce(&self, id: u32, body_len: usize) -> Result<Bytes, Status> {
+        let head = self.encode(body_len)?;
+        let mut out = BytesMut::with_capacity(4 + LANE_HEAD + head.len());
+        out.put_u32_le(LANE_HEAD as u32);
+        out.put_u8(LANE_ANNOUNCE);
+        out.put_u32_le(id);
+        out.put_slice(&head);
+        Ok(out.freeze())
+    }
 }
 
-/// First frame of a lane, including its length.
-pub(crate) const OPEN_LANE: [u8; 6] = [2, 0, 0, 0, VERSION, LANE];
-
-/// Returns whether the first frame of a stream opens a lane.
-pub(crate) fn opens_lane(frame: &[u8]) -> bool {
-    frame == &OPEN_LANE[4..]
+/// What a lane carries. The values are the shapes in its first frame, which no call has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum LaneKind {
+    /// Calls with requests of up to [`INLINE`] bytes.
+    Small = 4,
+    /// Calls with larger requests, over a bulk connection.
+    Large = 5,
 }
 
-/// Maximum length of a frame to the server.
+impl LaneKind {
+    /// Returns the first frame of a lane, including its length.
+    pub(crate) fn opening(self) -> [u8; 6] {
+        [2, 0, 0, 0, VERSION, self as u8]
+    }
+
+    /// Returns the lane that the first frame of a stream opens, if any.
+    pub(crate) fn opened_by(frame: &[u8]) -> Option<Self> {
+        [Self::Small, Self::Large].into_iter().find(|kind| frame == &kind.opening()[4..])
+    }
+
+    /// Returns the maximum length of a part of a response. Other responses can be sent between the
+    /// parts of a long one.
+    pub(crate) fn max_part(self) -> usize {
+        match self {
+            Self::Small => 16 << 10,
+            Self::Large => 1 << 20,
+        }
+    }
+
+    /// Returns the maximum length of a frame from the server.
+    pub(crate) fn max_response(self) -> usize {
+        4 + self.max_part() + RESPONSE_OVERHEAD
+    }
+}
+
+/// Maximum length of a frame to the server, other than an announced request.
 pub(crate) const MAX_LANE_REQUEST: usize = LANE_HEAD + REQUEST_OVERHEAD + INLINE;
-/// Maximum length of a part of a response. Other responses can be sent between the parts of a long
-/// one.
-pub(crate) const MAX_LANE_PART: usize = 16 << 10;
-/// Maximum length of a frame from the server.
-pub(crate) const MAX_LANE_RESPONSE: usize = 4 + MAX_LANE_PART + RESPONSE_OVERHEAD;
 
 /// A frame to the server.
 pub(crate) enum LaneRequest {
     Call(u32, Bytes),
     Cancel(u32),
+    /// The next frame is the request of this call.
+    Announce(u32),
 }
 
 impl LaneRequest {
@@ -66,6 +100,7 @@ impl LaneRequest {
         match tag {
             LANE_CALL => Some(Self::Call(id, frame)),
             LANE_CANCEL if frame.is_empty() => Some(Self::Cancel(id)),
+            LANE_ANNOUNCE if frame.is_empty() => Some(Self::Announce(id)),
             _ => None,
         }
     }

@@ -16,6 +16,7 @@ mod execution;
 mod hostile;
 mod inherited;
 mod lanes;
+mod large_lanes;
 mod messages;
 mod middleware;
 mod refused_streams;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use octopii_files::internal::{FileNodeBuilder, FileNodeOptions};
 use octopii_transport::Executor;
-use octopii_transport::internal::BulkRoute;
 use tokio::runtime::Handle;
 
 use super::login::{LoginOptions, LoginProgram};
@@ -33,10 +32,6 @@ impl Machine for RealMachine {
 
     fn node_builder(&self, options: FileNodeOptions) -> io::Result<FileNodeBuilder> {
         Ok(FileNodeBuilder::new(options))
-    }
-
-    fn bulk_route(&self) -> BulkRoute {
-        BulkRoute::Listen
     }
 
     fn can_bind(&self, addr: SocketAddr) -> bool {

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use octopii_files::internal::{FileNode, FileNodeBuilder, direct};
-use octopii_transport::internal::Tunnels;
+use octopii_transport::internal::{BulkRoute, Tunnels};
 use octopii_transport::{Executor, Identity};
 use tokio::time::Instant;
 
@@ -87,8 +87,8 @@ pub(super) async fn start(
     }
     let local = local?;
 
-    if request.bulk {
-        local.node().set_bulk_route(machine.bulk_route());
+    if !request.bulk {
+        local.node().set_bulk_route(BulkRoute::Off);
     }
     prepared.node.get_or_init(|| local.node().clone());
 

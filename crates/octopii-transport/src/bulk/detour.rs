@@ -124,7 +124,10 @@ impl<'a> DetourSender<'a> {
     pub(super) async fn run(mut self, at: u64, rate_to_beat: f64) -> io::Result<DetourOutcome> {
         ControlMessage::Switch { at }.write(&mut self.link.control).await?;
         tracing::debug!(peer = %self.peer, at, "a stream continues on a bulk connection");
-        self.send(rate_to_beat).await?;
+        self.backlog.set_on_detour(true);
+        let sent = self.send(rate_to_beat).await;
+        self.backlog.set_on_detour(false);
+        sent?;
         let was_idle = self.confirmed_at.elapsed() >= IDLE;
         self.link.control.finish().map_err(io::Error::other)?;
         while !self.has_ended {

@@ -13,7 +13,7 @@ mod send;
 
 pub use self::recv::RecvStream;
 pub(crate) use self::send::BulkDiverter;
-pub use self::send::SendStream;
+pub use self::send::{BulkGauge, SendStream};
 
 /// Kind of a stream, sent as its first byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -21,14 +21,15 @@ impl Endpoint {
         self.shared.is_client.store(self.shared.tcp.is_some(), Relaxed);
     }
 
-    /// Binds an endpoint with temporary ports. It has the identity, the transport and the dial
-    /// timeout of this one.
+    /// Binds an endpoint with temporary ports. It has the identity, the transport, the bulk route
+    /// and the dial timeout of this one.
     #[doc(hidden)]
     pub fn bind_client(&self, bind: SocketAddr) -> Result<Self, BindError> {
         let connect_timeout = self.shared.options.connect_timeout;
         let options = EndpointOptions { bind, connect_timeout, ..EndpointOptions::default() };
         let client = Self::bind(&self.shared.executor, &self.identity(), options)?;
         client.set_transport(self.shared.transport(bind));
+        client.set_bulk_route(self.shared.bulk.chosen_route());
         client.allow_temporary_ports();
         Ok(client)
     }

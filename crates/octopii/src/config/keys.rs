@@ -218,10 +218,9 @@ keys! { |draft, value|
     /// Protocol for outgoing connections: `udp`, `tcp` or `auto`. With `auto`, the node prefers
     /// UDP, and falls back to TCP when UDP does not work. If unset, the node uses `auto`.
     config.endpoint.transport = value.word()?;
-    /// Let a large transfer on a fast local network [switch from UDP to
-    /// TCP](../operations/fast-networks.md), which uses less CPU time. For a transfer between two
-    /// nodes, one of them must also set `endpoint.tcp`. Commands such as `octopii send` open their
-    /// own TCP port, so they do not need `endpoint.tcp`.
+    /// Let large transfers and calls on a fast local network [switch from UDP to
+    /// TCP](../operations/fast-networks.md), which uses less CPU time. Without `endpoint.tcp`, the
+    /// node opens a free TCP port for up to two seconds, only for the address of its peer.
     config.endpoint.bulk_tcp = value.flag()?;
 
     /// Interval between the leader's heartbeats. Choose at least twice the round-trip time between

@@ -96,14 +96,11 @@ pub struct EndpointSettings {
     pub tcp: bool,
     /// What carries the connections that the node or the client dials.
     pub transport: Transport,
-    /// Whether a large transfer on a short and fast path can continue on a TCP connection of its
-    /// own, which costs less CPU time. It needs [`Transport::Auto`], and [`tcp`](Self::tcp) on one
-    /// of the two nodes. Default: true.
+    /// Whether large transfers and calls on a short and fast path can continue on a TCP connection
+    /// of their own, which costs less CPU time. It needs [`Transport::Auto`]. Without
+    /// [`tcp`](Self::tcp), the node opens a port for up to two seconds, only for the address of
+    /// its peer. Default: true.
     pub bulk_tcp: bool,
-    /// Whether the node opens a port for such a connection, for a moment. For a short-lived
-    /// command.
-    #[doc(hidden)]
-    pub listens_for_bulk: bool,
 }
 
 impl Default for EndpointSettings {
@@ -118,7 +115,6 @@ impl Default for EndpointSettings {
             tcp: false,
             transport: Transport::Auto,
             bulk_tcp: true,
-            listens_for_bulk: false,
         }
     }
 }
@@ -153,8 +149,6 @@ impl EndpointSettings {
         endpoint.set_transport(self.transport);
         if !self.bulk_tcp {
             endpoint.set_bulk_route(BulkRoute::Off);
-        } else if self.listens_for_bulk && self.transport == Transport::Auto {
-            endpoint.set_bulk_route(BulkRoute::Listen);
         }
     }
 

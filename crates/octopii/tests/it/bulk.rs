@@ -1,4 +1,4 @@
-//! Two nodes move their transfers to TCP if one of them has the setting `tcp`.
+//! Two nodes move their transfers to TCP.
 
 use std::fs;
 use std::path::Path;
@@ -52,8 +52,9 @@ fn port_of_one_node_serves_both_directions() {
 }
 
 #[test]
-fn nodes_open_no_port_unasked() {
-    assert_eq!(send_and_fetch(|_| {}), [0, 0]);
+fn nodes_open_a_port_by_default() {
+    let [sent, received] = send_and_fetch(|_| {});
+    assert!(sent > 0 && received > 0, "{sent}, {received}");
 }
 
 #[test]

@@ -36,7 +36,12 @@ pub(super) struct BacklogWriter {
 struct StreamControls {
     is_finished: bool,
     priority: Option<i32>,
+    is_on_detour: bool,
 }
+
+/// Shows which path a stream takes, after a task has taken it over.
+#[derive(Debug)]
+pub struct DetourStatus(Arc<Mutex<StreamControls>>);
 
 /// The bytes that the task has yet to send.
 #[derive(Debug)]
@@ -75,24 +80,21 @@ pub(super) fn channel(offset: u64) -> (BacklogWriter, SendBacklog, BacklogChanne
 impl BacklogWriter {
     #[compile_once]
     pub(super) async fn write_chunks(&mut self, data: &mut [Bytes]) -> Result<(), StreamError> {
-        for part in data {
-            while !part.is_empty() {
-                let pieces = self.pieces.as_ref().ok_or(StreamError::Finished)?;
-                let Ok(place) = pieces.reserve().await else {
-                    return Err(self
-                        .stopped()
-                        .await?
-                        .map_or(StreamError::Finished, StreamError::Stopped));
-                };
-                let piece = part.split_to(part.len().min(PIECE));
-                place.send(if piece.len() < COPIED {
-                    Bytes::copy_from_slice(&piece)
-                } else {
-                    piece
-                });
-            }
+        while let Some(first) = data.iter().position(|part| !part.is_empty()) {
+            let pieces = self.pieces.as_ref().ok_or(StreamError::Finished)?;
+            let Ok(place) = pieces.reserve().await else {
+                return Err(self
+                    .stopped()
+                    .await?
+                    .map_or(StreamError::Finished, StreamError::Stopped));
+            };
+            place.send(take_piece(&mut data[first..]));
         }
         Ok(())
+    }
+
+    pub(super) fn detour_status(&self) -> DetourStatus {
+        DetourStatus(Arc::clone(&self.controls))
     }
 
     pub(super) fn finish(&mut self) -> Result<(), StreamError> {
@@ -120,6 +122,33 @@ impl BacklogWriter {
         known.unwrap_or_else(|| {
             Err(StreamError::ConnectionLost("the runtime has shut down".to_owned()))
         })
+    }
+}
+
+/// Removes the next piece from `data`. Short parts share one, so that they leave in one write.
+fn take_piece(data: &mut [Bytes]) -> Bytes {
+    if data[0].len() >= COPIED {
+        return data[0].split_to(data[0].len().min(PIECE));
+    }
+
+    let mut len = 0;
+    let fits = |part: &&Bytes| {
+        let fits = part.len() < COPIED && len + part.len() <= PIECE;
+        len += if fits { part.len() } else { 0 };
+        fits
+    };
+    let count = data.iter().take_while(fits).count();
+    let mut piece = Vec::with_capacity(len);
+    for part in &mut data[..count] {
+        piece.extend_from_slice(&std::mem::take(part));
+    }
+    piece.into()
+}
+
+impl DetourStatus {
+    /// Returns whether the next bytes of the stream would take a bulk connection.
+    pub fn is_on_detour(&self) -> bool {
+        self.0.lock().is_on_detour
     }
 }
 
@@ -166,6 +195,10 @@ impl SendBacklog {
     /// Returns the offset of the next piece in the stream.
     pub(crate) fn offset(&self) -> u64 {
         self.offset
+    }
+
+    pub(crate) fn set_on_detour(&self, is_on_detour: bool) {
+        self.controls.lock().is_on_detour = is_on_detour;
     }
 
     /// Returns the priority that the application has set since the last call.

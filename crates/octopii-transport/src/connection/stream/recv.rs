@@ -239,7 +239,11 @@ impl RecvStream {
                 let read =
                     self.detours.or_quic(self.offset, pin!(self.inner.read_buf(&mut room))).await;
                 match read {
-                    ReadOutcome::Detour(bytes) => self.partial.extend_from_slice(&bytes),
+                    ReadOutcome::Detour(mut bytes) => {
+                        self.partial.extend_from_slice(&bytes.split_to(missing.min(bytes.len())));
+                        // Bytes remain only behind a complete frame, which empties `partial`.
+                        self.ready = bytes;
+                    }
                     ReadOutcome::Quic(read) => self.count_copied(read)?,
                 }
             } else if !self.fill().await? {
@@ -316,22 +320,15 @@ impl RecvStream {
 
     /// Removes the next frame, which has arrived completely, from the received bytes.
     fn take_frame(&mut self, len: usize) -> Bytes {
-        if len <= COPIED {
-            let copied = Bytes::copy_from_slice(&self.received()[HEADER..HEADER + len]);
-            if self.partial.is_empty() {
-                self.ready.advance(HEADER + len);
-            } else {
-                self.partial.advance(HEADER + len);
-            }
+        if self.partial.is_empty() {
+            // A slice would keep the whole buffer of a read in memory.
+            let copied = Bytes::copy_from_slice(&self.ready[HEADER..HEADER + len]);
+            self.ready.advance(HEADER + len);
             return copied;
         }
-        if self.partial.is_empty() {
-            self.ready.advance(HEADER);
-            self.ready.split_to(len)
-        } else {
-            self.partial.advance(HEADER);
-            self.partial.split_to(len).freeze()
-        }
+        self.partial.advance(HEADER);
+        let frame = self.partial.split_to(len);
+        if len <= COPIED { Bytes::copy_from_slice(&frame) } else { frame.freeze() }
     }
 
     fn received(&self) -> &[u8] {

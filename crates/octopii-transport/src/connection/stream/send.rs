@@ -9,7 +9,7 @@ use octopii_macros::compile_once;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
-use super::backlog::{self, BacklogChannels, BacklogWriter, SendBacklog};
+use super::backlog::{self, BacklogChannels, BacklogWriter, DetourStatus, SendBacklog};
 use super::quic_send::{LinkWait, QuicSend};
 use super::{RecvStream, StreamError, StreamKind};
 use crate::connection::activity::ActivityGuard;
@@ -50,6 +50,24 @@ pub(crate) trait BulkDiverter: fmt::Debug + Send + Sync {
 
     /// Starts the task that sends the rest of the stream.
     fn take_over(self: Box<Self>, quic: QuicSend, backlog: SendBacklog, owner: BacklogChannels);
+}
+
+/// Measures a path while many short streams use it. It shows when one long stream on a bulk
+/// connection would be cheaper.
+#[derive(Debug)]
+pub struct BulkGauge {
+    diverter: Box<dyn BulkDiverter>,
+}
+
+impl BulkGauge {
+    pub(crate) fn new(diverter: Box<dyn BulkDiverter>) -> Self {
+        Self { diverter }
+    }
+
+    /// Returns whether to try a bulk connection, now that the streams have sent `total` bytes.
+    pub fn admits(&mut self, total: u64) -> bool {
+        self.diverter.check_path(total)
+    }
 }
 
 impl SendStream {
@@ -167,6 +185,7 @@ impl SendStream {
         is_small_calls: bool,
         limit: Duration,
     ) -> Result<Result<(), StreamError>, Elapsed> {
+        self.divert_if_due(data);
         let SendRoute::Quic(quic) = &mut self.route else {
             return timeout(limit, self.write_chunks(data)).await;
         };
@@ -186,15 +205,27 @@ impl SendStream {
 
     fn divert_if_due(&mut self, data: &[Bytes]) {
         let SendRoute::Quic(quic) = &self.route else { return };
-        let written = quic.written();
-        let offset = written + data.iter().map(|part| part.len() as u64).sum::<u64>();
-        let Some(diverter) = self.diverter.take_if(|diverter| diverter.check_path(offset)) else {
-            return;
-        };
-        let (writer, backlog, owner) = backlog::channel(written);
-        if let SendRoute::Quic(quic) = std::mem::replace(&mut self.route, SendRoute::Task(writer)) {
-            diverter.take_over(quic, backlog, owner);
+        let offset = quic.written() + data.iter().map(|part| part.len() as u64).sum::<u64>();
+        if let Some(diverter) = self.diverter.take_if(|diverter| diverter.check_path(offset)) {
+            self.divert(BulkGauge::new(diverter));
         }
+    }
+
+    /// Dials the bulk connection that `gauge` has admitted. The peer must have called
+    /// [`Connection::allow_detours`](crate::Connection::allow_detours).
+    #[doc(hidden)]
+    pub fn divert(&mut self, gauge: BulkGauge) -> DetourStatus {
+        let written = match &self.route {
+            SendRoute::Quic(quic) => quic.written(),
+            SendRoute::Task(writer) => return writer.detour_status(),
+        };
+        self.diverter = None;
+        let (writer, backlog, owner) = backlog::channel(written);
+        let status = writer.detour_status();
+        if let SendRoute::Quic(quic) = std::mem::replace(&mut self.route, SendRoute::Task(writer)) {
+            gauge.diverter.take_over(quic, backlog, owner);
+        }
+        status
     }
 
     /// Writes a frame: its length as a little-endian `u32`, then its bytes. Not cancel-safe.

@@ -71,8 +71,7 @@ fn documented_defaults_load_and_are_the_defaults() {
 #[test]
 fn every_field_has_a_key() {
     let keys: BTreeSet<_> = KEYS.iter().map(|key| key.name.to_owned()).collect();
-    let mut fields: BTreeSet<_> = fields(read("").unwrap()).into_keys().collect();
-    assert!(fields.remove("endpoint.listens_for_bulk"), "only the command sets this hidden field");
+    let fields: BTreeSet<_> = fields(read("").unwrap()).into_keys().collect();
     assert!(fields.contains("client.retry.budget"), "{fields:?}");
     assert_eq!(fields.difference(&keys).next(), None, "a field has no key");
     let variables: BTreeSet<_> = keys.iter().map(|key| SettingKey::variable(key)).collect();

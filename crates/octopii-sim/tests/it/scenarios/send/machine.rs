@@ -9,7 +9,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use octopii::internal::BulkRoute;
 use octopii_files::internal::{FileNodeBuilder, FileNodeOptions};
 use octopii_ssh::internal::{LoginOptions, LoginProgram, Machine, Superseded};
 use octopii_testkit::loopback::{self, Link};
@@ -127,10 +126,6 @@ impl Machine for Process {
         options.transfer.state_dir = Some(self.computer.state_dir.clone());
         let builder = FileNodeBuilder::new(options).vfs(Arc::new(self.disk.clone()));
         Ok(builder.socket(Arc::new(self.socket.clone()), rand::random()))
-    }
-
-    fn bulk_route(&self) -> BulkRoute {
-        BulkRoute::Off
     }
 
     fn can_bind(&self, addr: SocketAddr) -> bool {
