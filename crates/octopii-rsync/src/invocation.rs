@@ -156,12 +156,15 @@ async fn finish_own_writes(printer: &Mutex<Printer>, listener: Option<StopSignal
     let mut stop = listener
         .or_else(|| StopSignal::listen_except_hangup().ok())
         .unwrap_or_else(StopSignal::never);
-    for path in running.iter().map(|path| display_path(path)) {
-        printer.lock().warn(&format!(
-            "finishing the write into {path}; if you interrupt again, the file is left as a mix \
-             of two versions"
-        ));
-    }
+    let path = display_path(&running[0]);
+    let (others, files) = match running.len() - 1 {
+        0 => (String::new(), "the file is"),
+        count => (format!(" and {count} more"), "the files are"),
+    };
+    printer.lock().warn(&format!(
+        "finishing the write into {path}{others}; if you interrupt again, {files} left as a mix of \
+         two versions"
+    ));
 
     if stop.guard("", pin!(WRITES.finish())).await.is_err() {
         for path in WRITES.close() {

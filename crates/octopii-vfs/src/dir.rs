@@ -171,6 +171,12 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
     /// and fails with `AlreadyExists` otherwise.
     fn rename(&self, from: &Path, to: &Path, replace: bool) -> io::Result<()>;
 
+    /// Begins a batch of renames, after which the caller will sync the whole file system.
+    #[doc(hidden)]
+    fn begin_renames(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Ends a batch of renames, and does the work that they share. After an error, the state of
     /// their files is unknown.
     #[doc(hidden)]

@@ -191,6 +191,8 @@ layer! {
     fn create_hard_link(path: &Path, existing: &Path) -> ();
     fn rename(from: &Path, to: &Path, replace: bool) -> ();
     #[doc(hidden)]
+    fn begin_renames() -> ();
+    #[doc(hidden)]
     fn finish_renames() -> ();
     fn sync_file_system() -> ();
     at attributes() -> Attributes;

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 
 use super::backups::BackupLayer;
 use super::changed_pieces::{ChangedPieces, PIECE, PiecesMarker};
-use super::running_writes::WRITES;
+use super::running_writes::{WRITES, WriteGuard};
 use super::sparse::write_with_holes;
 use crate::change::{Change, ChangeCallback};
 
@@ -28,7 +28,8 @@ pub(crate) struct InPlaceLayer {
     is_sparse: bool,
     report: PartialWriteReporter,
     expected: Mutex<PendingRewrites>,
-    unsynced: Mutex<Vec<WrittenFile>>,
+    /// `None` outside of a batch of renames.
+    unsynced: Mutex<Option<Vec<WrittenFile>>>,
 }
 
 /// A file that has its new content, and gets its metadata after a sync of its file system.
@@ -37,6 +38,7 @@ struct WrittenFile {
     rewrite: Arc<InPlaceRewrite>,
     source: Inode,
     after_write: Attributes,
+    _running: WriteGuard<'static>,
 }
 
 /// Tells the user about a file that a failed write has left mixed.
@@ -131,31 +133,30 @@ impl InPlaceLayer {
             backups.copy_before_write(&rewrite.path)?;
         }
 
-        let shares_sync = self.shares_sync(&rewrite.path, &*old)?;
         let running = WRITES.begin(&rewrite.path)?;
         let new: &dyn VfsFile = pieces.as_ref().map_or(&*arrived, |pieces| pieces);
         self.overwrite(new, pieces.as_ref(), &*old, &rewrite.path)?;
-        if !shares_sync {
-            old.sync_data().inspect_err(|_| self.report_mixed(&rewrite.path))?;
-        }
-        drop(running);
 
         // The time tells the next run that the file is complete, so it follows the sync.
-        if shares_sync {
-            let after_write = old.inode()?.status()?.attributes;
-            self.unsynced.lock().push(WrittenFile { rewrite, source, after_write });
+        if let Some(after_write) = self.status_for_batch(&rewrite.path, &*old)
+            && let Some(batch) = &mut *self.unsynced.lock()
+        {
+            batch.push(WrittenFile { rewrite, source, after_write, _running: running });
         } else {
+            old.sync_data().inspect_err(|_| self.report_mixed(&rewrite.path))?;
+            drop(running);
             rewrite.setter.set(old.inode(), &source);
             old.sync_all()?;
         }
         self.dir.remove_file(hidden)
     }
 
-    /// Returns whether a sync of the destination covers `file`, which can be mounted from another
-    /// file system.
-    fn shares_sync(&self, path: &Path, file: &dyn VfsFile) -> io::Result<bool> {
-        let (device, _) = self.dir.attributes(path.parent().unwrap_or(path))?.id;
-        Ok(self.dir.is_file_system_sync_reliable() && file.version()?.device == device)
+    /// Returns `None` if `file` needs a sync of its own. It can be mounted from another file system,
+    /// or have a further name that the batch writes to.
+    fn status_for_batch(&self, path: &Path, file: &dyn VfsFile) -> Option<Attributes> {
+        let (device, _) = self.dir.attributes(path.parent()?).ok()?.id;
+        let status = file.inode().ok()?.status().ok()?;
+        (status.attributes.id.0 == device && status.links <= 1).then_some(status.attributes)
     }
 
     /// Opens the inode of a file, unless another program has changed it since its write.
@@ -283,8 +284,13 @@ impl vfs::DirLayer for InPlaceLayer {
         }
     }
 
+    fn begin_renames(&self) -> io::Result<()> {
+        *self.unsynced.lock() = Some(Vec::new());
+        Ok(())
+    }
+
     fn finish_renames(&self) -> io::Result<()> {
-        let files = std::mem::take(&mut *self.unsynced.lock());
+        let files = self.unsynced.lock().take().unwrap_or_default();
         if files.is_empty() {
             return Ok(());
         }
@@ -296,8 +302,7 @@ impl vfs::DirLayer for InPlaceLayer {
         for file in &files {
             file.rewrite.setter.set(self.open_unchanged(file), &file.source);
         }
-        // The receiver may sync only the directories, if it has entered another file system since.
-        self.dir.sync_file_system()
+        Ok(())
     }
 }
 
@@ -341,10 +346,6 @@ mod tests {
             &*self.0
         }
 
-        fn is_file_system_sync_reliable(&self) -> bool {
-            true
-        }
-
         fn sync_file_system(&self) -> io::Result<()> {
             self.1.lock().push("sync");
             Ok(())
@@ -360,12 +361,15 @@ mod tests {
     }
 
     #[test]
-    fn files_get_their_times_between_two_shared_syncs() {
+    fn files_of_a_batch_get_their_times_after_one_sync() {
         let dir = tempfile::tempdir().unwrap();
         let steps = Arc::new(Steps(RealVfs.open_dir(dir.path()).unwrap(), Mutex::default()));
         let report = PartialWriteReporter(Arc::new(|_| panic!("no file is mixed")));
         let layer = InPlaceLayer::new(steps.clone(), None, false, report);
-        for (entry, name) in (0..).zip(["a", "b", "c"]) {
+        fs::write(dir.path().join("linked"), "").unwrap();
+        fs::hard_link(dir.path().join("linked"), dir.path().join("other name")).unwrap();
+        layer.begin_renames().unwrap();
+        for (entry, name) in (0..).zip(["a", "b", "c", "linked"]) {
             fs::write(dir.path().join(name), "old").unwrap();
             fs::write(dir.path().join("hidden"), "newer").unwrap();
             let rewrite = layer.expect(entry, name.as_ref(), steps.clone());
@@ -376,7 +380,7 @@ mod tests {
         fs::write(dir.path().join("b"), "of another program").unwrap();
 
         layer.finish_renames().unwrap();
-        assert_eq!(*steps.1.lock(), ["sync", "time", "error", "time", "sync"]);
+        assert_eq!(*steps.1.lock(), ["time", "sync", "time", "error", "time"]);
         assert_eq!(fs::read(dir.path().join("c")).unwrap(), b"newer");
     }
 }

@@ -1,6 +1,7 @@
 //! The writes of `--inplace` that have begun. The process outlasts them, because their files are a
 //! mix of two versions.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,7 +19,9 @@ pub(crate) struct RunningWrites(Mutex<WritesState>);
 
 #[derive(Debug)]
 struct WritesState {
-    paths: Vec<PathBuf>,
+    /// By the number of their write.
+    paths: BTreeMap<u64, PathBuf>,
+    begun: u64,
     is_closed: bool,
 }
 
@@ -26,34 +29,36 @@ struct WritesState {
 #[derive(Debug)]
 pub(super) struct WriteGuard<'a> {
     writes: &'a RunningWrites,
-    path: &'a Path,
+    number: u64,
     _must_finish: MustFinish,
 }
 
 impl RunningWrites {
     const fn new() -> Self {
-        Self(Mutex::new(WritesState { paths: Vec::new(), is_closed: false }))
+        Self(Mutex::new(WritesState { paths: BTreeMap::new(), begun: 0, is_closed: false }))
     }
 
     /// Fails if the process is about to end.
-    pub(super) fn begin<'a>(&'a self, path: &'a Path) -> io::Result<WriteGuard<'a>> {
+    pub(super) fn begin(&self, path: &Path) -> io::Result<WriteGuard<'_>> {
         let mut state = self.0.lock();
         if state.is_closed {
             return Err(io::ErrorKind::Interrupted.into());
         }
-        state.paths.push(path.to_owned());
-        Ok(WriteGuard { writes: self, path, _must_finish: MustFinish::begin() })
+        state.begun += 1;
+        let number = state.begun;
+        state.paths.insert(number, path.to_owned());
+        Ok(WriteGuard { writes: self, number, _must_finish: MustFinish::begin() })
     }
 
     /// Refuses further writes, and returns the files of those that still run.
     pub(crate) fn close(&self) -> Vec<PathBuf> {
         let mut state = self.0.lock();
         state.is_closed = true;
-        state.paths.clone()
+        state.paths.values().cloned().collect()
     }
 
     /// Refuses further writes, and waits for the others. That takes as long as the disk needs for
-    /// one file.
+    /// one file, and for one sync.
     pub(crate) async fn finish(&self) {
         while !self.close().is_empty() {
             tokio::time::sleep(CHECK_PERIOD).await;
@@ -63,10 +68,7 @@ impl RunningWrites {
 
 impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        let paths = &mut self.writes.0.lock().paths;
-        if let Some(at) = paths.iter().position(|path| path == self.path) {
-            paths.swap_remove(at);
-        }
+        self.writes.0.lock().paths.remove(&self.number);
     }
 }
 

@@ -230,6 +230,9 @@ impl CommitBatch {
     fn steps(&mut self, staged: Vec<StagedEntry>, deferred: Vec<DeferredWork>) -> io::Result<()> {
         let ready: Vec<_> = staged.into_iter().filter_map(|file| self.set_metadata(file)).collect();
         self.sync_content(&ready)?;
+        if !self.syncs_each {
+            self.base.begin_renames()?;
+        }
         for file in ready {
             if self.activity.has_ended() {
                 file.give_up(&self.staging);
