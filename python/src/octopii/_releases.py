@@ -22,7 +22,7 @@ from ._values import decode, segment
 _PIECE = 8 << 20
 """Bytes of a file in one request. This bounds the memory, and what a failed node costs."""
 
-_BATCH = 4 << 20
+_BATCH = 1 << 20
 """Bytes of several files in one request."""
 
 _BATCH_FILES = 4096
@@ -234,10 +234,19 @@ def _sync_all(entries: Sequence[_Entry], root: Path) -> None:
         for entry in share:
             _sync(root / os.fsdecode(entry.path), entry.mode)
 
-    shares = (waiting[first::_SYNCS_AT_ONCE] for first in range(_SYNCS_AT_ONCE))
-    threads = [in_thread(functools.partial(sync, share)) for share in shares if share]
-    # After an error, the directory is removed. No thread may still work in it then.
-    for thread in futures.wait(threads).done:
+    threads = []
+    try:
+        for first in range(min(len(waiting), _SYNCS_AT_ONCE)):
+            work = functools.partial(sync, waiting[first::_SYNCS_AT_ONCE])
+            try:
+                threads.append(in_thread(work))
+            except RuntimeError:
+                # Python starts no thread while it exits, or at a limit of the system.
+                work()
+    finally:
+        # After an error, the directory is removed. No thread may still work in it then.
+        futures.wait(threads)
+    for thread in threads:
         thread.result()
 
 

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use axum::http::{HeaderMap, Method, Uri, header};
 use axum::response::{IntoResponse, Response};
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::TryStreamExt;
 use octopii::internal::{self, HeldVersion, ManifestEntryKind};
 use octopii::transfer::Digest;
 use percent_encoding::percent_decode_str;
@@ -241,28 +241,15 @@ pub(super) async fn download_from_version(
     if let Some(count) = headers.get(FOLLOWING_FILES) {
         let invalid = || ApiError::invalid("Octopii-Following-Files must be a number of files");
         let count = parse_number(count.as_bytes()).ok_or_else(invalid)?;
-        return with_following_files(&caller, held, path, count).await;
+        let count = count.try_into().unwrap_or(usize::MAX);
+        let (len, pieces) = held.file_and_following(path, count).await?;
+        let length = [(header::CONTENT_LENGTH, len)];
+        return Ok((length, streamed(BINARY, pieces.err_into())).into_response());
     }
 
     let tag = tag(&held);
     let file = held.file(path).await?;
     read_if(&headers, &tag, None, async { Ok(content(file, &tag, &method, &headers)) }).await
-}
-
-async fn with_following_files(
-    caller: &Caller,
-    held: HeldVersion,
-    path: Vec<u8>,
-    count: u64,
-) -> Result<Response, ApiError> {
-    let count = count.try_into().unwrap_or(usize::MAX);
-    let following = caller.hold_response(held.files_after(path.clone(), count).await?)?;
-    let first = held.file(path).await?;
-
-    let size = first.size();
-    let length = [(header::CONTENT_LENGTH, size + following.len() as u64)];
-    let pieces = first.read(0..size).err_into().chain(stream::iter([Ok(following)]));
-    Ok((length, streamed(BINARY, pieces)).into_response())
 }
 
 /// Returns the `ETag` of a version and of all its files, which is the same on every member. There

@@ -6,9 +6,11 @@ use std::ops::Bound;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::stream::{BoxStream, try_unfold};
+use futures_util::stream::{self, BoxStream, try_unfold};
 use octopii_files::internal::releases::{
     FILES, MANIFEST, ManifestEntry, installed, manifest_entries, summarize,
 };
@@ -28,9 +30,13 @@ use crate::release::replicator::ReleaseReplicator;
 /// Maximum number of entries in one page of a list.
 const PAGE: usize = 64;
 
-/// Maximum number of files, and of their bytes, that can follow another file in one response.
+/// Limits for the files that follow another file in one response. They are read before it begins.
 const MAX_FOLLOWING: usize = 4096;
-const MAX_FOLLOWING_BYTES: u64 = 4 << 20;
+const MAX_FOLLOWING_BYTES: u64 = 1 << 20;
+const MAX_FOLLOWING_TIME: Duration = Duration::from_secs(1);
+
+/// The client gets them in pieces of this size, so the fetch lasts until it has read most of them.
+const FOLLOWING_PIECE: usize = 64 << 10;
 
 /// An open, committed version. It counts as a fetch of its reader.
 pub struct HeldVersion {
@@ -150,10 +156,32 @@ impl HeldVersion {
         Ok(pages.boxed())
     }
 
-    /// Returns the verified contents of up to `count` regular files whose paths sort after `path`.
-    /// Stops at a limit, and before a damaged file: its own download then reports it.
+    /// Reads a regular file, and then up to `count` regular files whose paths sort after it. Also
+    /// returns their total length.
     #[compile_once]
-    pub async fn files_after(&self, path: Vec<u8>, count: usize) -> Result<Vec<u8>, Status> {
+    pub async fn file_and_following(
+        self,
+        path: Vec<u8>,
+        count: usize,
+    ) -> Result<(u64, BoxStream<'static, Result<Bytes, Status>>), Status> {
+        let following = self.files_after(path.clone(), count).await?;
+        let slot = self.slot.clone();
+        let first = self.file(path).await?;
+
+        let size = first.size();
+        let total = size + following.len() as u64;
+        let pieces = Vec::from_iter(following.chunks(FOLLOWING_PIECE).map(Bytes::copy_from_slice));
+        let pieces = stream::iter(pieces).map(move |piece| {
+            let _counts_as_fetch = &slot;
+            Ok(piece)
+        });
+        Ok((total, first.read(0..size).chain(pieces).boxed()))
+    }
+
+    /// Returns the verified contents of the files. Stops at a limit, and before a damaged file: its
+    /// own download then reports it.
+    async fn files_after(&self, path: Vec<u8>, count: usize) -> Result<Vec<u8>, Status> {
+        let executor = self.executor.clone();
         let replicator = Arc::clone(&self.replicator);
         let manifest = self.manifest.clone();
         let files = self.files.clone();
@@ -163,10 +191,12 @@ impl HeldVersion {
             let later = list.range((Bound::Excluded(path), Bound::Unbounded));
             let regular = later.filter_map(|(path, expected)| Some((path, expected.as_ref()?)));
 
+            let end = executor.now() + MAX_FOLLOWING_TIME;
             let mut contents = Vec::new();
             for (path, expected) in regular.take(count.min(MAX_FOLLOWING)) {
                 let open = || files.open(Path::new(OsStr::from_bytes(path)), OpenMode::Read);
-                let fits = expected.size <= MAX_FOLLOWING_BYTES - contents.len() as u64;
+                let fits = expected.size <= MAX_FOLLOWING_BYTES - contents.len() as u64
+                    && executor.now() < end;
                 if !(fits && open().is_ok_and(|file| expected.append(&file, &mut contents))) {
                     break;
                 }
