@@ -121,8 +121,9 @@ struct ServerShared {
     large_lanes: Semaphore,
 }
 
-/// Maximum number of large lanes. Each can hold some MiB of responses that count as written.
-const MAX_LARGE_LANES: usize = 64;
+/// Maximum number of large lanes. Each takes two bulk connections, so half of those remain for
+/// transfers.
+const MAX_LARGE_LANES: usize = 16;
 
 impl Server {
     /// Starts to answer calls on streams of `kind`, with the [check of

@@ -13,7 +13,7 @@ pub(crate) use extras::{
 };
 pub(crate) use lane::{
     LaneKind, LaneRequest, LaneResponse, MAX_LANE_REQUEST, decode_lane_response, put_cancel,
-    put_lane_failure, put_lane_response,
+    put_lane_failure, put_lane_response, shorten_deadline,
 };
 pub(crate) use request::{REQUEST_OVERHEAD, RequestFrame, RequestHead};
 pub(crate) use response::{RESPONSE_OVERHEAD, ResponseFrame, failure_frame, response_head};

@@ -156,8 +156,8 @@ impl Session {
         };
         let permit = |builder| Ok(prepare(hosts.links.restrict(builder)));
         let local = node::start(executor, identity, network, &permit).await?;
-        if hosts.transport != Transport::Auto {
-            local.node().set_bulk_route(BulkRoute::Off);
+        if hosts.transport == Transport::Auto {
+            local.node().set_bulk_route(BulkRoute::Listen);
         }
 
         let executor = local.node().executor().clone();

@@ -60,12 +60,12 @@ pub struct Metrics {
     pub calls: ServerStats,
     /// Transfers in both directions.
     pub transfers: TransferStats,
-    /// Bytes of transfers that the node has sent over [bulk
+    /// Bytes of transfers and calls that the node has sent over [bulk
     /// connections](crate::network::EndpointSettings::bulk_tcp).
     pub bulk_tcp_sent: u64,
-    /// Bytes of transfers that the node has received over bulk connections.
+    /// Bytes of transfers and calls that the node has received over bulk connections.
     pub bulk_tcp_received: u64,
-    /// Number of times that a transfer from this node has fallen back from a bulk connection to
+    /// Number of times that data from this node has fallen back from a bulk connection to
     /// QUIC.
     pub bulk_tcp_fallbacks: u64,
     /// `None` without consensus.

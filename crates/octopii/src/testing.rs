@@ -145,7 +145,8 @@ pub async fn crash(node: &OctopiiNode) {
 /// timeouts, as in a real network. Other nodes and clients still reach both groups. Several
 /// partitions add up.
 ///
-/// The partition blocks only UDP, so the nodes must not listen on TCP.
+/// The partition blocks only UDP, so the nodes must not listen on TCP. Large calls that already use
+/// a [bulk connection](crate::network::EndpointSettings::bulk_tcp) can cross it for about a second.
 ///
 /// ```no_run
 /// # use octopii::testing::{self, Cluster};

@@ -215,7 +215,9 @@ impl<'a> CallAttempt<'a> {
         let Self { client, method, request, prepared, .. } = *self;
         let is_of_application =
             client.kind == StreamKind::Rpc && prepared.class == WorkClass::Application;
-        if !is_of_application || !client.uses_lanes() || connection.is_lossy() {
+        // A full server can stop a stream, but a lane carries the whole body before each refusal.
+        let may_be_refused = prepared.progress.has_waited();
+        if !is_of_application || !client.uses_lanes() || connection.is_lossy() || may_be_refused {
             return None;
         }
 

@@ -5,7 +5,7 @@
 //! another call. On a path with loss, small calls have their own streams too. That begins above 1 %
 //! of loss and 2 ms of round trip, and ends after ten seconds without loss.
 //!
-//! On a fast path, [`large`] calls share a second lane.
+//! The exception is a clean and fast path, on which [`large`] calls share a second lane.
 
 mod large;
 

@@ -255,6 +255,11 @@ impl CallProgress {
         self.is_surely_unsent() && self.refused.load(Ordering::Relaxed)
     }
 
+    /// Returns whether the call has waited for capacity of the peer.
+    pub(super) fn has_waited(&self) -> bool {
+        self.refused.load(Ordering::Relaxed)
+    }
+
     /// Records that the request waits for capacity of the peer.
     pub(super) fn queued(&self) {
         self.refused.store(true, Ordering::Relaxed);

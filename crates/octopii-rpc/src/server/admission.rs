@@ -160,6 +160,8 @@ pub(crate) struct CallPermit {
     has_stream: bool,
     has_failed: bool,
     sample: Option<Sample>,
+    /// The memory of a request on a large lane. It also stands for the unread response.
+    pub(super) memory: Option<MemoryPermit>,
 }
 
 /// Memory for a request of a peer. Dropping it frees the memory.
@@ -249,7 +251,15 @@ impl AdmissionControl {
         state.stats.total += 1;
         let sample = if has_stream { None } else { state.sampler.begin() };
         let admission = Arc::clone(self);
-        Ok(CallPermit { admission, peer, class, has_stream, has_failed: false, sample })
+        Ok(CallPermit {
+            admission,
+            peer,
+            class,
+            has_stream,
+            has_failed: false,
+            sample,
+            memory: None,
+        })
     }
 
     /// Reserves memory for a request that `peer` has announced. Fails if a limit is reached.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::call::context::EndOnDrop;
 use crate::call::late;
 use crate::server::admission::MemoryPermit;
-use crate::server::handler::{AdmittedCall, begin, catch_panic, context, handle};
+use crate::server::handler::{AdmittedCall, begin, catch_panic, context, cut_off, handle};
 use crate::server::{ServerShared, lane};
 use crate::wire::{
     INLINE, LaneKind, NOT_YET_ACCEPTED, REFUSED, REQUEST_OVERHEAD, failure_frame,
@@ -309,21 +309,6 @@ async fn next_request(
         })?
         .map_err(cut_off)?;
     Ok(item.map(|item| (item, memory)))
-}
-
-pub(super) fn cut_off(error: StreamError) -> Status {
-    match error {
-        StreamError::FrameTooLarge { len, limit } => Status::new(
-            Code::InvalidArgument,
-            format!(
-                "a request of {len} bytes is too large, the limit is {limit}: send the data as a \
-                 file transfer"
-            ),
-        ),
-        other => {
-            Status::new(Code::Cancelled, format!("the stream of requests is incomplete: {other}"))
-        }
-    }
 }
 
 /// Writes a single response.

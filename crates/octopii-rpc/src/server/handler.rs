@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::FutureExt;
 use octopii_transport::Connection;
-use octopii_transport::StreamKind;
+use octopii_transport::{StreamError, StreamKind};
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
@@ -63,6 +63,22 @@ pub(super) fn begin<'a>(
         if head.shape == Shape::Unary { options.max_deadline } else { options.max_stream_deadline };
     let deadline = now + if method.is_long { head.deadline } else { head.deadline.min(longest) };
     Ok(AdmittedCall { method, head, body, permit, deadline })
+}
+
+/// Returns the status of a request that could not be read.
+pub(super) fn cut_off(error: StreamError) -> Status {
+    match error {
+        StreamError::FrameTooLarge { len, limit } => Status::new(
+            Code::InvalidArgument,
+            format!(
+                "a request of {len} bytes is too large, the limit is {limit}: send the data as a \
+                 file transfer"
+            ),
+        ),
+        other => {
+            Status::new(Code::Cancelled, format!("the stream of requests is incomplete: {other}"))
+        }
+    }
 }
 
 pub(super) fn context(

@@ -16,11 +16,11 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use self::requests::{LaneMessage, LaneRequests};
+use self::requests::{LaneMessage, LaneRequests, ReceivedRequest};
 use crate::call::context::EndOnDrop;
 use crate::call::late;
 use crate::server::ServerShared;
-use crate::server::admission::{CallPermit, FlushGuard, MemoryPermit};
+use crate::server::admission::{CallPermit, FlushGuard};
 use crate::server::handler::{AdmittedCall, begin, context, handle};
 use crate::wire::{
     INLINE, LaneKind, REFUSED, put_lane_extras, put_lane_failure, put_lane_response,
@@ -47,7 +47,8 @@ pub(super) async fn serve(
     let mut _place = None;
     if kind == LaneKind::Large {
         _place = shared.large_lanes.try_acquire().ok();
-        if _place.is_none() || !connection.allow_detours(&mut send, &mut recv) {
+        let is_impatient = shared.options.request_timeout < STALL_REPAIRED;
+        if _place.is_none() || is_impatient || !connection.allow_detours(&mut send, &mut recv) {
             return send.reset(REFUSED);
         }
         // An empty frame accepts the lane.
@@ -111,7 +112,8 @@ pub(super) async fn serve(
     }
     // A regular end of the lane means that every call that was started has its response.
     let _ = send.finish();
-    if written.is_some_and(|at: Instant| at.elapsed() < SURELY_ARRIVED) {
+    // A large lane stays open for longer than that time.
+    if written.is_some_and(|at| kind == LaneKind::Large || at.elapsed() < SURELY_ARRIVED) {
         // Returns when the caller has received everything or is gone.
         let _ = timeout(shared.options.request_timeout, send.stopped()).await;
     }
@@ -127,6 +129,10 @@ fn write_limit(options: &ServerOptions) -> Duration {
         options.request_timeout
     }
 }
+
+/// Time in which a stream continues on QUIC after its bulk connection has stalled. A shorter limit
+/// for one request would end the whole lane.
+const STALL_REPAIRED: Duration = Duration::from_secs(5);
 
 /// Time after which a written response has arrived, or the caller is gone.
 const SURELY_ARRIVED: Duration = Duration::from_secs(3);
@@ -160,9 +166,7 @@ impl LaneServer<'_> {
                 if self.running.tasks.contains_key(&id) {
                     return false;
                 }
-                if let Err(status) =
-                    request.and_then(|(frame, memory)| self.call(id, frame, memory))
-                {
+                if let Err(status) = request.and_then(|request| self.call(id, request)) {
                     self.queue.respond(id, (Err(status.declined()), None), None, false);
                 }
             }
@@ -176,10 +180,13 @@ impl LaneServer<'_> {
         true
     }
 
-    fn call(&mut self, id: u32, frame: Bytes, memory: Option<MemoryPermit>) -> Result<(), Status> {
-        let now = Instant::now();
-        let AdmittedCall { method, head, body, permit, deadline } =
-            begin(self.shared, &self.connection, frame, now)?;
+    fn call(&mut self, id: u32, request: ReceivedRequest) -> Result<(), Status> {
+        let ReceivedRequest { frame, memory, begun } = request;
+        // A small request has arrived just now.
+        let now = if memory.is_some() { Instant::now() } else { begun };
+        let AdmittedCall { method, head, body, mut permit, deadline } =
+            begin(self.shared, &self.connection, frame, begun)?;
+        permit.memory = memory;
         if head.shape != Shape::Unary {
             return Err(Status::new(Code::InvalidArgument, "a lane accepts only unary calls"));
         }
@@ -199,7 +206,6 @@ impl LaneServer<'_> {
         let inherited = request.context.inherited();
         let cancellation = ended.0.clone();
         let call = async move {
-            let _memory = memory;
             let result = handle(&handler, request).await.and_then(|reply| match reply {
                 Reply::Whole(body) => Ok(body),
                 Reply::Stream(_) => Err(Status::new(

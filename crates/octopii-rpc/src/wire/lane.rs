@@ -1,5 +1,7 @@
 //! Frames of lanes.
 
+use std::time::Duration;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::request::FIXED;
@@ -35,15 +37,25 @@ impl RequestHead<&str, &Metadata> {
     }
 
     /// Returns all bytes that precede the body of a call on a large lane.
-    pub(crate) fn announce(&self, id: u32, body_len: usize) -> Result<Bytes, Status> {
+    pub(crate) fn announce(&self, id: u32, body_len: usize) -> Result<BytesMut, Status> {
         let head = self.encode(body_len)?;
         let mut out = BytesMut::with_capacity(4 + LANE_HEAD + head.len());
         out.put_u32_le(LANE_HEAD as u32);
         out.put_u8(LANE_ANNOUNCE);
         out.put_u32_le(id);
         out.put_slice(&head);
-        Ok(out.freeze())
+        Ok(out)
     }
+}
+
+/// Shortens the deadline in the result of [`RequestHead::announce`] by the time that it has waited.
+pub(crate) fn shorten_deadline(announced: &mut [u8], waited: Duration) {
+    // The frame's length, the version, the shape and the encoding precede the method's length.
+    let method_at = 4 + LANE_HEAD + 4 + 3;
+    let at = method_at + 1 + usize::from(announced[method_at]);
+    let left = (&announced[at..]).get_u32_le();
+    let waited = u32::try_from(waited.as_millis()).unwrap_or(u32::MAX);
+    (&mut announced[at..]).put_u32_le(left.saturating_sub(waited).max(1));
 }
 
 /// What a lane carries. The values are the shapes in its first frame, which no call has.
@@ -143,4 +155,34 @@ pub(crate) fn decode_lane_response(mut frame: Bytes) -> Option<(u32, LaneRespons
         return Some((id, LaneResponse::Part(frame.slice(1..))));
     }
     Some((id, LaneResponse::Last(ResponseFrame::decode(frame))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::RequestFrame;
+    use crate::{Encoding, Shape};
+
+    #[test]
+    fn the_time_in_the_queue_counts_against_the_deadline() {
+        let head = RequestHead {
+            method: "echo",
+            shape: Shape::Unary,
+            encoding: Encoding::Native,
+            reader: None,
+            wants_confirmation: false,
+            can_fail_over: false,
+            deadline: Duration::from_secs(5),
+            trace: None,
+            metadata: &Metadata::new(),
+        };
+        let mut announced = head.announce(7, 0).unwrap();
+        shorten_deadline(&mut announced, Duration::from_secs(2));
+        let request =
+            RequestFrame::decode(announced.split_off(4 + LANE_HEAD + 4).freeze()).unwrap();
+        assert_eq!(
+            (&*request.head.method, request.head.deadline),
+            ("echo", Duration::from_secs(3))
+        );
+    }
 }

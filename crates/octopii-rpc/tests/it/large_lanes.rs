@@ -120,13 +120,22 @@ async fn a_refused_request_does_not_stop_the_others() {
     let too_large = scene.call("echo", body(0, 2 * MIB), SOON);
     let (refused, ()) = tokio::join!(biased; too_large, scene.echo(1, 64 * KIB));
     assert_eq!(refused.unwrap_err().code, Code::InvalidArgument);
+    assert!(on_quic.load(Relaxed) < 16 * KIB, "{on_quic:?}");
 
     // The memory has room for one of them at a time.
     let begun = Instant::now();
     let slow = join_all((0..3).map(|number| scene.call("slow", body(number, 600 * KIB), SOON)));
     assert!(slow.await.iter().all(Result::is_ok));
     assert!(begun.elapsed() >= 3 * SECOND, "{:?}", begun.elapsed());
-    assert!(on_quic.load(Relaxed) < 64 * KIB, "{on_quic:?}");
+}
+
+#[simulated]
+async fn a_short_call_passes_a_long_queue() {
+    let scene = Scene::over(&MemoryLink::default(), ServerOptions::default()).await;
+    let on_quic = count_datagrams();
+    let long = join_all((0..5).map(|number| scene.echo(number, MIB)));
+    tokio::join!(biased; long, scene.echo(5, 10 * KIB));
+    assert!((20 * KIB..MIB).contains(&on_quic.load(Relaxed)), "{on_quic:?}");
 }
 
 #[simulated]

@@ -87,8 +87,8 @@ pub(super) async fn start(
     }
     let local = local?;
 
-    if !request.bulk {
-        local.node().set_bulk_route(BulkRoute::Off);
+    if request.bulk {
+        local.node().set_bulk_route(BulkRoute::Listen);
     }
     prepared.node.get_or_init(|| local.node().clone());
 

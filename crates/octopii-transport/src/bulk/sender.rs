@@ -45,6 +45,9 @@ struct BulkSender {
     next_check: u64,
     expected_end: u64,
     sample_start: Option<ConnectionCounters>,
+    /// The start of the first sample, if the gauge `remembers_loss`.
+    loss_start: Option<ConnectionCounters>,
+    remembers_loss: bool,
     rate_to_beat: f64,
     /// Whether the stream has taken a detour, and the latest one has not failed.
     has_gained: bool,
@@ -74,6 +77,8 @@ impl BulkDiverterFactory for BulkShared {
             next_check: forced_from.unwrap_or(SAMPLE),
             expected_end: u64::MAX,
             sample_start: None,
+            loss_start: None,
+            remembers_loss: false,
             rate_to_beat: 0.0,
             has_gained: false,
         }))
@@ -87,6 +92,10 @@ impl BulkDiverter for BulkSender {
 
     fn pays_at(&self, rate: u64) -> bool {
         self.is_forced || rate as f64 > FAST_LINK
+    }
+
+    fn remember_loss(&mut self) {
+        self.remembers_loss = true;
     }
 
     fn check_path(&mut self, offset: u64) -> bool {
@@ -138,9 +147,10 @@ impl BulkSender {
             return None;
         }
         self.sample_start = None;
+        let first = if self.remembers_loss { *self.loss_start.get_or_insert(start) } else { start };
         Some(QuicSample {
             rate: (end.bytes - start.bytes) as f64 / (end.at - start.at).as_secs_f64(),
-            loss: (end.lost - start.lost) as f64 / (end.packets - start.packets).max(1) as f64,
+            loss: (end.lost - first.lost) as f64 / (end.packets - first.packets).max(1) as f64,
             min_rtt: path.min_rtt,
             load: self.connection.link_load(),
             proven_rate: congestion::proven_rate(self.connection.quic()),

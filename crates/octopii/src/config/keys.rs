@@ -321,7 +321,8 @@ keys! { |draft, value|
     /// Maximum size of a response, or of each message in a streaming call.
     config.client.max_response = value.size(LEAST_SIZE..=u32::MAX.into())?;
     /// Whether calls with requests of up to 4 KiB share one QUIC stream (a *lane*), instead of
-    /// opening a stream each. Sharing allows more calls per second.
+    /// opening a stream each. Sharing allows more calls per second. Larger calls share a lane over
+    /// TCP if the network is fast.
     config.client.lanes = value.flag()?;
     /// Maximum number of attempts for an idempotent call. Set it to `1` to disable retries.
     config.client.retry.max_attempts = value.number(1..)?;

@@ -8,17 +8,22 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use octopii_transport::internal::{BulkGauge, DetourStatus, WorkClass};
 use octopii_transport::{Connection, Executor, RecvStream, SendStream, StreamKind};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Lane, LaneCall, Lanes, carry_calls};
-use crate::wire::{INLINE, LaneKind, RequestHead};
+use crate::wire::{INLINE, LaneKind, RequestHead, shorten_deadline};
 use crate::{Metadata, ResponseMetadata, Status};
 
-/// Maximum length of a body on the lane. The other calls wait behind it, for at most 100 ms.
+/// Maximum length of a body on the lane. It takes 100 ms on the slowest link that the gauge admits.
 const MAX_BODY: usize = 16 << 20;
+
+/// A call waits behind this many times its own bytes, or behind [`SHORT_QUEUE`]. Beyond that, it
+/// passes the longer calls on a stream of its own.
+const QUEUE_FACTOR: usize = 256;
+const SHORT_QUEUE: usize = 4 << 20;
 
 /// Bytes at which a write takes no further request. A cancellation follows the current write.
 const BATCH: usize = 192 << 10;
@@ -29,8 +34,9 @@ pub(super) const IDLE: Duration = Duration::from_secs(4);
 #[derive(Debug)]
 pub(super) struct QueuedRequest {
     pub(super) id: u32,
-    head: Bytes,
+    head: BytesMut,
     body: Bytes,
+    since: Instant,
 }
 
 impl Lanes {
@@ -57,7 +63,8 @@ impl Lanes {
 }
 
 impl Lane {
-    /// Starts a call on a large lane. Returns `None` if the lane has no bulk connection now.
+    /// Starts a call on a large lane. Returns `None` if the lane has no bulk connection now, or too
+    /// long a queue.
     pub(in crate::client) fn start_large(
         self: &Arc<Self>,
         head: &RequestHead<&str, &Metadata>,
@@ -71,12 +78,22 @@ impl Lane {
             return None;
         }
 
+        let ahead: usize = state.queued.iter().map(|request| request.body.len()).sum();
+        if ahead > SHORT_QUEUE.max(body.len().saturating_mul(QUEUE_FACTOR)) {
+            return None;
+        }
+
         let id = state.next_id();
         let head = match head.announce(id, body.len()) {
             Ok(head) => head,
             Err(status) => return Some(Err(status)),
         };
-        state.queued.push_back(QueuedRequest { id, head, body: body.clone() });
+        state.queued.push_back(QueuedRequest {
+            id,
+            head,
+            body: body.clone(),
+            since: Instant::now(),
+        });
         Some(Ok(self.await_answer(state, id, received)))
     }
 
@@ -93,10 +110,11 @@ impl Lane {
 pub(super) fn take_requests(queued: &mut VecDeque<QueuedRequest>, batch: &mut Vec<Bytes>) {
     let mut len = 0;
     while len < BATCH
-        && let Some(QueuedRequest { head, body, .. }) = queued.pop_front()
+        && let Some(QueuedRequest { mut head, body, since, .. }) = queued.pop_front()
     {
         len += body.len();
-        batch.extend([head, body]);
+        shorten_deadline(&mut head, since.elapsed());
+        batch.extend([head.freeze(), body]);
     }
 }
 
@@ -110,7 +128,7 @@ async fn run(lane: Arc<Lane>, connection: Connection, mut gauge: BulkGauge) {
             return carry_calls(&lane, &connection, StreamKind::Rpc, send, recv).await;
         }
         // The next lane asks the server again.
-        tokio::time::sleep(IDLE).await;
+        sleep(IDLE).await;
         break;
     }
     lane.state.lock().closed = true;

@@ -6,20 +6,26 @@ use bytes::Bytes;
 use futures_util::stream::{BoxStream, unfold};
 use futures_util::{FutureExt, StreamExt};
 use octopii_transport::{NodeId, RecvStream, StreamError};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::Status;
 use crate::server::ServerShared;
 use crate::server::admission::MemoryPermit;
-use crate::server::call::cut_off;
+use crate::server::handler::cut_off;
 use crate::wire::{LaneKind, LaneRequest, MAX_LANE_REQUEST, REQUEST_OVERHEAD};
 
-/// A request with its memory, or why the server has discarded it.
-type ReceivedRequest = Result<(Bytes, Option<MemoryPermit>), Status>;
+/// A request that has arrived completely.
+pub(super) struct ReceivedRequest {
+    pub(super) frame: Bytes,
+    pub(super) memory: Option<MemoryPermit>,
+    /// When it began to arrive. Its deadline counts from then.
+    pub(super) begun: Instant,
+}
 
 /// What the caller says on a lane.
 pub(super) enum LaneMessage {
-    Call(u32, ReceivedRequest),
+    /// The error says why the server has discarded the request.
+    Call(u32, Result<ReceivedRequest, Status>),
     Cancel(u32),
 }
 
@@ -69,7 +75,10 @@ impl<'a> LaneRequests<'a> {
 
 fn decode_small(frame: Bytes) -> Option<LaneMessage> {
     match LaneRequest::decode(frame)? {
-        LaneRequest::Call(id, request) => Some(LaneMessage::Call(id, Ok((request, None)))),
+        LaneRequest::Call(id, frame) => {
+            let request = ReceivedRequest { frame, memory: None, begun: Instant::now() };
+            Some(LaneMessage::Call(id, Ok(request)))
+        }
         LaneRequest::Cancel(id) => Some(LaneMessage::Cancel(id)),
         LaneRequest::Announce(_) => None,
     }
@@ -100,7 +109,8 @@ async fn read_announced(
     shared: &ServerShared,
     peer: NodeId,
     recv: &mut RecvStream,
-) -> Option<ReceivedRequest> {
+) -> Option<Result<ReceivedRequest, Status>> {
+    let begun = Instant::now();
     let time = shared.options.request_timeout;
     let limit = shared.options.max_request + REQUEST_OVERHEAD;
     let len = timeout(time, recv.frame_len(usize::MAX)).await.ok()?.ok()??;
@@ -114,8 +124,8 @@ async fn read_announced(
 
     match memory {
         Ok(memory) => {
-            let request = recv.read_frame_within(limit, time).await.ok()?.ok()??;
-            Some(Ok((request, Some(memory))))
+            let frame = recv.read_frame_within(limit, time).await.ok()?.ok()??;
+            Some(Ok(ReceivedRequest { frame, memory: Some(memory), begun }))
         }
         Err(refusal) => {
             let mut left = size_of::<u32>() + len;

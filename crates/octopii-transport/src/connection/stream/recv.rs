@@ -328,7 +328,14 @@ impl RecvStream {
         }
         self.partial.advance(HEADER);
         let frame = self.partial.split_to(len);
-        if len <= COPIED { Bytes::copy_from_slice(&frame) } else { frame.freeze() }
+        if len <= COPIED {
+            return Bytes::copy_from_slice(&frame);
+        }
+        if self.partial.is_empty() {
+            // A shorter frame would reuse this buffer, and keep all of it in memory.
+            self.partial = BytesMut::new();
+        }
+        frame.freeze()
     }
 
     fn received(&self) -> &[u8] {

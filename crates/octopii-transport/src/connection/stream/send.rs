@@ -44,6 +44,10 @@ pub(crate) trait BulkDiverter: fmt::Debug + Send + Sync {
     /// Returns whether a bulk connection can pay for a stream with this rate, in bytes per second.
     fn pays_at(&self, rate: u64) -> bool;
 
+    /// Judges the loss of all samples so far, instead of the latest one. For a stream that tries
+    /// again and again, and would take one lucky sample for a clean path.
+    fn remember_loss(&mut self);
+
     /// Measures the path, for a stream that reaches `offset` with its next write. Returns whether
     /// to try a bulk connection.
     fn check_path(&mut self, offset: u64) -> bool;
@@ -60,7 +64,8 @@ pub struct BulkGauge {
 }
 
 impl BulkGauge {
-    pub(crate) fn new(diverter: Box<dyn BulkDiverter>) -> Self {
+    pub(crate) fn new(mut diverter: Box<dyn BulkDiverter>) -> Self {
+        diverter.remember_loss();
         Self { diverter }
     }
 
@@ -207,7 +212,7 @@ impl SendStream {
         let SendRoute::Quic(quic) = &self.route else { return };
         let offset = quic.written() + data.iter().map(|part| part.len() as u64).sum::<u64>();
         if let Some(diverter) = self.diverter.take_if(|diverter| diverter.check_path(offset)) {
-            self.divert(BulkGauge::new(diverter));
+            self.divert(BulkGauge { diverter });
         }
     }
 
@@ -215,6 +220,8 @@ impl SendStream {
     /// [`Connection::allow_detours`](crate::Connection::allow_detours).
     #[doc(hidden)]
     pub fn divert(&mut self, gauge: BulkGauge) -> DetourStatus {
+        // Calls and consensus then keep the queue of the bulk connection short.
+        self.account().into_iter().for_each(SendAccount::set_transfer);
         let written = match &self.route {
             SendRoute::Quic(quic) => quic.written(),
             SendRoute::Task(writer) => return writer.detour_status(),
