@@ -112,10 +112,15 @@ pub(super) async fn serve(
     }
     // A regular end of the lane means that every call that was started has its response.
     let _ = send.finish();
-    // A large lane stays open for longer than that time.
-    if written.is_some_and(|at| kind == LaneKind::Large || at.elapsed() < SURELY_ARRIVED) {
+    let limit = match written {
+        Some(at) if at.elapsed() < SURELY_ARRIVED => Some(shared.options.request_timeout),
+        // An idle large lane is still open at its caller, which must learn of the end.
+        Some(_) if kind == LaneKind::Large => Some(SURELY_ARRIVED),
+        _ => None,
+    };
+    if let Some(limit) = limit {
         // Returns when the caller has received everything or is gone.
-        let _ = timeout(shared.options.request_timeout, send.stopped()).await;
+        let _ = timeout(limit, send.stopped()).await;
     }
     drop(flushing);
 }

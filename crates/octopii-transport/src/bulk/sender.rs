@@ -16,7 +16,7 @@ use super::gauge::{FAST_LINK, MUCH_LEFT, QuicSample, SAMPLE};
 use super::handshake::BulkHandshake;
 use super::link::BulkWriter;
 use super::meeting::{BulkRole, Rendezvous};
-use super::{BulkPermit, BulkRoute, BulkSecret, BulkShared, FIRST_BYTE};
+use super::{BulkPermit, BulkRoute, BulkSecret, BulkShared, FIRST_BYTE, MAX_CONNECTIONS};
 use crate::connection::BulkDiverterFactory;
 use crate::connection::slots::StreamClass;
 use crate::connection::stream::backlog::{BacklogChannels, PIECE, SendBacklog};
@@ -45,9 +45,8 @@ struct BulkSender {
     next_check: u64,
     expected_end: u64,
     sample_start: Option<ConnectionCounters>,
-    /// The start of the first sample, if the gauge `remembers_loss`.
-    loss_start: Option<ConnectionCounters>,
-    remembers_loss: bool,
+    first_sample_start: Option<ConnectionCounters>,
+    is_for_calls: bool,
     rate_to_beat: f64,
     /// Whether the stream has taken a detour, and the latest one has not failed.
     has_gained: bool,
@@ -77,8 +76,8 @@ impl BulkDiverterFactory for BulkShared {
             next_check: forced_from.unwrap_or(SAMPLE),
             expected_end: u64::MAX,
             sample_start: None,
-            loss_start: None,
-            remembers_loss: false,
+            first_sample_start: None,
+            is_for_calls: false,
             rate_to_beat: 0.0,
             has_gained: false,
         }))
@@ -94,8 +93,8 @@ impl BulkDiverter for BulkSender {
         self.is_forced || rate as f64 > FAST_LINK
     }
 
-    fn remember_loss(&mut self) {
-        self.remembers_loss = true;
+    fn set_for_calls(&mut self) {
+        self.is_for_calls = true;
     }
 
     fn check_path(&mut self, offset: u64) -> bool {
@@ -111,6 +110,9 @@ impl BulkDiverter for BulkSender {
             return true;
         }
         if !self.bulk.path(&self.connection).is_udp() {
+            return false;
+        }
+        if self.is_for_calls && self.bulk.places.available_permits() <= MAX_CONNECTIONS / 2 {
             return false;
         }
         if self.expected_end.saturating_sub(offset) < MUCH_LEFT {
@@ -147,10 +149,14 @@ impl BulkSender {
             return None;
         }
         self.sample_start = None;
-        let first = if self.remembers_loss { *self.loss_start.get_or_insert(start) } else { start };
+        let first = *self.first_sample_start.get_or_insert(start);
+        let loss_since = |start: ConnectionCounters| {
+            (end.lost - start.lost) as f64 / (end.packets - start.packets).max(1) as f64
+        };
+        let earlier_loss = if self.is_for_calls { loss_since(first) } else { 0.0 };
         Some(QuicSample {
             rate: (end.bytes - start.bytes) as f64 / (end.at - start.at).as_secs_f64(),
-            loss: (end.lost - first.lost) as f64 / (end.packets - first.packets).max(1) as f64,
+            loss: loss_since(start).max(earlier_loss),
             min_rtt: path.min_rtt,
             load: self.connection.link_load(),
             proven_rate: congestion::proven_rate(self.connection.quic()),

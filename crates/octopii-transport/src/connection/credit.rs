@@ -255,6 +255,8 @@ pub(crate) struct SendAccount {
     written: u64,
     is_bulk: bool,
     pub(crate) is_transfer: bool,
+    /// Whether calls and consensus can wait behind its bytes: those of a transfer, or on TCP.
+    fills_link: bool,
     /// Whether [`FlowCredit::short_backlog`] applies.
     pub(crate) has_short_backlog: bool,
     /// Whether the stream carries reports about other streams.
@@ -272,6 +274,7 @@ impl SendAccount {
             written: 0,
             is_bulk: false,
             is_transfer: false,
+            fills_link: false,
             has_short_backlog: false,
             is_reporting: false,
             is_urgent: false,
@@ -286,7 +289,12 @@ impl SendAccount {
     }
 
     pub(crate) fn set_transfer(&mut self) {
-        if !std::mem::replace(&mut self.is_transfer, true) {
+        self.is_transfer = true;
+        self.set_fills_link();
+    }
+
+    pub(crate) fn set_fills_link(&mut self) {
+        if !std::mem::replace(&mut self.fills_link, true) {
             self.credit.transfers.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -360,7 +368,7 @@ impl SendAccount {
 
     /// Tells the congestion controller of a write that can wait behind bulk data.
     pub(crate) fn note_write(&self, is_small_calls: bool) {
-        if self.is_transfer || self.is_reporting {
+        if self.fills_link || self.is_reporting {
             return;
         }
         let is_small_calls = is_small_calls && !self.is_urgent;
@@ -383,7 +391,7 @@ impl SendAccount {
 
 impl Drop for SendAccount {
     fn drop(&mut self) {
-        if self.is_transfer {
+        if self.fills_link {
             self.credit.transfers.fetch_sub(1, Ordering::Relaxed);
         }
         if !self.is_bulk {

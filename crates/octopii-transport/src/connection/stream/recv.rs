@@ -46,6 +46,8 @@ pub struct RecvStream {
     ready: Bytes,
     // Start of a frame that arrived in several pieces, and the bytes after it.
     partial: BytesMut,
+    // Length of the longest frame for which the buffer of `partial` has grown.
+    longest_frame: usize,
 }
 
 impl RecvStream {
@@ -55,6 +57,7 @@ impl RecvStream {
             account: None,
             ready: Bytes::new(),
             partial: BytesMut::new(),
+            longest_frame: 0,
             _in_use: None,
             arriving: None,
             offset: 0,
@@ -226,6 +229,13 @@ impl RecvStream {
     /// takes at most 72 KiB.
     pub async fn read_frame(&mut self, limit: usize) -> Result<Option<Bytes>, StreamError> {
         let Some(len) = self.frame_len(limit).await? else { return Ok(None) };
+        if len > COPIED && self.longest_frame > 2 * len && self.partial.is_empty() {
+            // This frame would reuse the buffer, and keep all of it in memory.
+            self.partial = BytesMut::new();
+            self.longest_frame = 0;
+        }
+        self.longest_frame = self.longest_frame.max(len);
+
         while let missing @ 1.. = (HEADER + len).saturating_sub(self.received().len()) {
             if len > COPIED {
                 let step = missing.min(READ_STEP);
@@ -328,14 +338,7 @@ impl RecvStream {
         }
         self.partial.advance(HEADER);
         let frame = self.partial.split_to(len);
-        if len <= COPIED {
-            return Bytes::copy_from_slice(&frame);
-        }
-        if self.partial.is_empty() {
-            // A shorter frame would reuse this buffer, and keep all of it in memory.
-            self.partial = BytesMut::new();
-        }
-        frame.freeze()
+        if len <= COPIED { Bytes::copy_from_slice(&frame) } else { frame.freeze() }
     }
 
     fn received(&self) -> &[u8] {

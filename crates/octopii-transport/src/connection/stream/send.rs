@@ -44,9 +44,9 @@ pub(crate) trait BulkDiverter: fmt::Debug + Send + Sync {
     /// Returns whether a bulk connection can pay for a stream with this rate, in bytes per second.
     fn pays_at(&self, rate: u64) -> bool;
 
-    /// Judges the loss of all samples so far, instead of the latest one. For a stream that tries
-    /// again and again, and would take one lucky sample for a clean path.
-    fn remember_loss(&mut self);
+    /// Notes that the stream carries calls. It lasts, and tries again and again, so it must not take
+    /// one lucky sample for a clean path, nor the bulk connections that transfers need.
+    fn set_for_calls(&mut self);
 
     /// Measures the path, for a stream that reaches `offset` with its next write. Returns whether
     /// to try a bulk connection.
@@ -65,7 +65,7 @@ pub struct BulkGauge {
 
 impl BulkGauge {
     pub(crate) fn new(mut diverter: Box<dyn BulkDiverter>) -> Self {
-        diverter.remember_loss();
+        diverter.set_for_calls();
         Self { diverter }
     }
 
@@ -221,7 +221,7 @@ impl SendStream {
     #[doc(hidden)]
     pub fn divert(&mut self, gauge: BulkGauge) -> DetourStatus {
         // Calls and consensus then keep the queue of the bulk connection short.
-        self.account().into_iter().for_each(SendAccount::set_transfer);
+        self.account().into_iter().for_each(SendAccount::set_fills_link);
         let written = match &self.route {
             SendRoute::Quic(quic) => quic.written(),
             SendRoute::Task(writer) => return writer.detour_status(),
