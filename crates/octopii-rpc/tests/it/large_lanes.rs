@@ -69,10 +69,13 @@ impl Scene {
         assert!(answer.unwrap() == body(number, len), "call {number} of {len} bytes");
     }
 
+    /// Returns the number of calls. Their queue is so short that none passes it.
     async fn echo_all_sizes(&self) -> usize {
-        let sizes =
-            [4097, 16 * KIB, 17 * KIB, 64 * KIB, 128 * KIB, 300 * KIB, 2 * MIB + 1].repeat(3);
-        join_all(sizes.iter().enumerate().map(|(number, len)| self.echo(number, *len))).await.len()
+        let sizes = [4097, 16 * KIB, 17 * KIB, 64 * KIB, 128 * KIB, 300 * KIB, 2 * MIB + 1];
+        for round in 0..3 {
+            join_all(sizes.map(|len| self.echo(round + len, len))).await;
+        }
+        3 * sizes.len()
     }
 }
 
