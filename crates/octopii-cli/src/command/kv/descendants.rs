@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use octopii_ssh::internal::ProcessTree;
 use rustix::process::{
-    Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, waitpid,
+    Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, wait, waitpid,
 };
 use tokio::time::{Instant, sleep};
 
 /// Time for which killed processes can take to end.
 const KILL_WAIT: Duration = Duration::from_secs(10);
+
+/// Time for which a child that has announced its end can take to exit.
+const EXIT_WAIT: Duration = Duration::from_millis(200);
 
 /// The processes below this one.
 pub(super) struct DescendantProcesses {
@@ -45,6 +48,15 @@ impl DescendantProcesses {
             let _ = kill_process(*pid, signal);
         }
         Ok(found)
+    }
+
+    /// Reaps a child that is about to exit. If it was the last one, [`kill`](Self::kill) need not
+    /// examine the processes of the machine.
+    pub(super) async fn reap_ending_child() {
+        let end = Instant::now() + EXIT_WAIT;
+        while matches!(wait(WaitOptions::NOHANG), Ok(None)) && Instant::now() < end {
+            sleep(Duration::from_millis(1)).await;
+        }
     }
 
     /// Kills every process, and waits until none is left.

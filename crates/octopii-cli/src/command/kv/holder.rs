@@ -42,6 +42,9 @@ pub(super) async fn run(
         () = claim.lost(kv) => Ok(GuardReport::Lost),
     };
     let _releasing = MustFinish::begin();
+    if matches!(report, Ok(GuardReport::Ended { .. })) {
+        DescendantProcesses::reap_ending_child().await;
+    }
     // The claim is released only after the last process.
     descendants.kill().await.map_err(|e| {
         Failure::failed(format!(
