@@ -98,7 +98,11 @@ pub(crate) struct ConnectionState {
 pub(crate) trait BulkDiverterFactory: std::fmt::Debug + Send + Sync {
     /// Returns the diverter for a new stream, or `None` if the streams of this connection stay on
     /// QUIC.
-    fn for_stream(self: Arc<Self>, connection: &Connection) -> Option<Box<dyn BulkDiverter>>;
+    fn for_stream(
+        self: Arc<Self>,
+        connection: &Connection,
+        kind: StreamKind,
+    ) -> Option<Box<dyn BulkDiverter>>;
 }
 
 /// The TCP connection that carries a connection.
@@ -369,15 +373,20 @@ impl Connection {
     pub(crate) fn set_kind(&self, send: &mut SendStream, recv: &mut RecvStream, kind: StreamKind) {
         send.set_kind(recv, kind);
         if matches!(kind, StreamKind::Transfer | StreamKind::Tree) {
-            self.allow_detours(send, recv);
+            self.allow_detours(send, recv, kind);
         }
     }
 
     /// Lets both halves of a stream move to bulk connections. Returns false if all streams of this
     /// connection stay on QUIC.
     #[doc(hidden)]
-    pub fn allow_detours(&self, send: &mut SendStream, recv: &mut RecvStream) -> bool {
-        let Some(diverter) = Arc::clone(&self.state.diverters).for_stream(self) else {
+    pub fn allow_detours(
+        &self,
+        send: &mut SendStream,
+        recv: &mut RecvStream,
+        kind: StreamKind,
+    ) -> bool {
+        let Some(diverter) = Arc::clone(&self.state.diverters).for_stream(self, kind) else {
             return false;
         };
         send.set_diverter(diverter);
@@ -385,10 +394,11 @@ impl Connection {
         true
     }
 
-    /// Returns `None` if all streams of this connection stay on QUIC.
+    /// Returns a gauge for calls, or `None` if all streams of this connection stay on QUIC.
     #[doc(hidden)]
     pub fn bulk_gauge(&self) -> Option<stream::BulkGauge> {
-        Arc::clone(&self.state.diverters).for_stream(self).map(stream::BulkGauge::new)
+        let diverter = Arc::clone(&self.state.diverters).for_stream(self, StreamKind::Rpc)?;
+        Some(stream::BulkGauge { diverter })
     }
 
     fn too_many(&self, limit: usize) -> StreamError {

@@ -48,7 +48,10 @@ pub(super) async fn serve(
     if kind == LaneKind::Large {
         _place = shared.large_lanes.try_acquire().ok();
         let is_impatient = shared.options.request_timeout < STALL_REPAIRED;
-        if _place.is_none() || is_impatient || !connection.allow_detours(&mut send, &mut recv) {
+        if _place.is_none()
+            || is_impatient
+            || !connection.allow_detours(&mut send, &mut recv, shared.kind)
+        {
             return send.reset(REFUSED);
         }
         // An empty frame accepts the lane.

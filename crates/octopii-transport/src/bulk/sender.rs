@@ -24,7 +24,7 @@ use crate::connection::stream::quic_send::QuicSend;
 use crate::connection::stream::{BulkDiverter, lost};
 use crate::internal::Backoff;
 use crate::work_class::WorkClass;
-use crate::{Connection, StreamError, congestion};
+use crate::{Connection, StreamError, StreamKind, congestion};
 
 /// Time for which no stream of a connection dials after a failure. Running detours continue.
 const PAUSE: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
@@ -46,6 +46,8 @@ struct BulkSender {
     expected_end: u64,
     sample_start: Option<ConnectionCounters>,
     first_sample_start: Option<ConnectionCounters>,
+    /// A lane of calls lasts, and tries again and again. So it must not take one lucky sample for
+    /// a clean path, nor the bulk connections that transfers need.
     is_for_calls: bool,
     rate_to_beat: f64,
     /// Whether the stream has taken a detour, and the latest one has not failed.
@@ -62,7 +64,11 @@ struct ConnectionCounters {
 }
 
 impl BulkDiverterFactory for BulkShared {
-    fn for_stream(self: Arc<Self>, connection: &Connection) -> Option<Box<dyn BulkDiverter>> {
+    fn for_stream(
+        self: Arc<Self>,
+        connection: &Connection,
+        kind: StreamKind,
+    ) -> Option<Box<dyn BulkDiverter>> {
         let by_test = *self.forced_from.lock();
         let forced_from = match self.route(connection) {
             BulkRoute::Off => return None,
@@ -77,7 +83,7 @@ impl BulkDiverterFactory for BulkShared {
             expected_end: u64::MAX,
             sample_start: None,
             first_sample_start: None,
-            is_for_calls: false,
+            is_for_calls: kind == StreamKind::Rpc,
             rate_to_beat: 0.0,
             has_gained: false,
         }))
@@ -91,10 +97,6 @@ impl BulkDiverter for BulkSender {
 
     fn pays_at(&self, rate: u64) -> bool {
         self.is_forced || rate as f64 > FAST_LINK
-    }
-
-    fn set_for_calls(&mut self) {
-        self.is_for_calls = true;
     }
 
     fn check_path(&mut self, offset: u64) -> bool {

@@ -140,7 +140,7 @@ async fn open(connection: &Connection) -> Option<(SendStream, RecvStream)> {
     let opened =
         connection.open_for(WorkClass::Application, StreamKind::Rpc, &opening, Bytes::new());
     let (mut send, mut recv) = opened.await.ok()?;
-    let is_allowed = connection.allow_detours(&mut send, &mut recv);
+    let is_allowed = connection.allow_detours(&mut send, &mut recv, StreamKind::Rpc);
     // An empty frame accepts the lane.
     let is_accepted = matches!(recv.read_frame(0).await, Ok(Some(_)));
     (is_allowed && is_accepted).then_some((send, recv))

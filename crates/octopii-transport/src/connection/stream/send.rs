@@ -44,10 +44,6 @@ pub(crate) trait BulkDiverter: fmt::Debug + Send + Sync {
     /// Returns whether a bulk connection can pay for a stream with this rate, in bytes per second.
     fn pays_at(&self, rate: u64) -> bool;
 
-    /// Notes that the stream carries calls. It lasts, and tries again and again, so it must not take
-    /// one lucky sample for a clean path, nor the bulk connections that transfers need.
-    fn set_for_calls(&mut self);
-
     /// Measures the path, for a stream that reaches `offset` with its next write. Returns whether
     /// to try a bulk connection.
     fn check_path(&mut self, offset: u64) -> bool;
@@ -60,15 +56,10 @@ pub(crate) trait BulkDiverter: fmt::Debug + Send + Sync {
 /// connection would be cheaper.
 #[derive(Debug)]
 pub struct BulkGauge {
-    diverter: Box<dyn BulkDiverter>,
+    pub(crate) diverter: Box<dyn BulkDiverter>,
 }
 
 impl BulkGauge {
-    pub(crate) fn new(mut diverter: Box<dyn BulkDiverter>) -> Self {
-        diverter.set_for_calls();
-        Self { diverter }
-    }
-
     /// Returns whether to try a bulk connection, now that the streams have sent `total` bytes.
     pub fn admits(&mut self, total: u64) -> bool {
         self.diverter.check_path(total)
