@@ -31,6 +31,9 @@ const READ_STEP: usize = 64 << 10;
 /// Memory that the announced length of a frame can take. It holds 64 KiB with their head.
 const FIRST_ROOM: usize = 72 << 10;
 
+/// Maximum length of a frame whose buffer the stream keeps for the next one.
+const MAX_REUSED: usize = 2 << 20;
+
 /// Receiving half of a stream. Dropping it makes the peer stop sending.
 #[derive(Debug)]
 pub struct RecvStream {
@@ -338,6 +341,10 @@ impl RecvStream {
         }
         self.partial.advance(HEADER);
         let frame = self.partial.split_to(len);
+        if self.longest_frame > MAX_REUSED {
+            self.partial = BytesMut::from(&self.partial[..]);
+            self.longest_frame = 0;
+        }
         if len <= COPIED { Bytes::copy_from_slice(&frame) } else { frame.freeze() }
     }
 
