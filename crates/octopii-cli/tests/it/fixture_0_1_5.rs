@@ -29,7 +29,8 @@ fn check_store(node: &Node<'_>, released: &Value) {
 }
 
 fn open_log(home: &Home) -> WriteAheadLog {
-    let options = Options { segment_size: 32 << 10, ..Options::default() };
+    // With smaller segments, the log would reclaim the sealed one, which has the removed entries.
+    let options = Options { segment_size: 256 << 10, ..Options::default() };
     WriteAheadLog::open(home.path().join("data/wal"), options).unwrap()
 }
 
@@ -122,6 +123,7 @@ fn removed_topic_stays_removed_when_its_record_is_no_longer_replayed() {
     log.close().unwrap();
 
     let log = open_log(&home);
+    assert_eq!(log.stats().segments, segments + 1);
     assert_eq!(log.topics(), ["filler", "kept", "raft", "reused"]);
     check_kept_and_reused(&log);
     log.close().unwrap();
