@@ -113,19 +113,3 @@ async fn an_oversized_frame_is_refused_before_it_is_read() {
     let error = incoming.recv.read_frame(1 << 20).await.unwrap_err();
     assert_eq!(error, StreamError::FrameTooLarge { len: u64::from(u32::MAX), limit: 1 << 20 });
 }
-
-#[simulated]
-async fn a_stream_does_not_keep_the_buffer_of_a_long_frame() {
-    let authority = ClusterAuthority::generate().unwrap();
-    let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
-    let mut acceptor = b.acceptor(StreamKind::Rpc).unwrap();
-    let connection = a.connect(b.local_addr()).await.unwrap();
-    let (mut send, _recv) = connection.open(StreamKind::Rpc).await.unwrap();
-    let mut incoming = acceptor.accept().await.unwrap();
-
-    let long = vec![7; 3 << 20];
-    let (written, read) = tokio::join!(send.write_frame(&long), incoming.recv.read_frame(4 << 20));
-    written.unwrap();
-    let frame = read.unwrap().unwrap();
-    assert!(frame == long && frame.is_unique());
-}

@@ -122,3 +122,19 @@ async fn frames_and_raw_bytes_share_a_stream() {
     assert_eq!(incoming.recv.read_frame(10).await.unwrap().unwrap(), &b"tail"[..]);
     assert_eq!(incoming.recv.read_frame(10).await.unwrap(), None);
 }
+
+#[simulated]
+async fn a_stream_does_not_keep_the_buffer_of_a_long_frame() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
+    let mut acceptor = b.acceptor(StreamKind::Rpc).unwrap();
+    let connection = a.connect(b.local_addr()).await.unwrap();
+    let (mut send, _recv) = connection.open(StreamKind::Rpc).await.unwrap();
+    let mut incoming = acceptor.accept().await.unwrap();
+
+    let long = pattern(3 << 20);
+    let (written, read) = tokio::join!(send.write_frame(&long), incoming.recv.read_frame(4 << 20));
+    written.unwrap();
+    let frame = read.unwrap().unwrap();
+    assert!(frame == long && frame.is_unique());
+}
