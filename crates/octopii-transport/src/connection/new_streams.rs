@@ -16,8 +16,8 @@ impl Connection {
     /// Opens a stream of the given kind.
     ///
     /// Sends the kind at once, so the peer can accept the stream before this side writes any data.
-    /// Waits while this kind has its whole [share](Limits::streams_per_connection) of the peer's
-    /// streams. Cancel-safe.
+    /// Waits while this kind has its whole [share](crate::Limits::streams_per_connection) of the
+    /// peer's streams. Cancel-safe.
     pub async fn open(&self, kind: StreamKind) -> Result<(SendStream, RecvStream), StreamError> {
         self.open_with(kind, BytesMut::new(), Bytes::new()).await
     }
