@@ -83,8 +83,7 @@ fn uncached_writes_are_visible_to_reads() {
     assert_eq!(file.len().unwrap(), (expected.len() + 8 * PAGE) as u64);
 }
 
-/// An uncached write leaves nothing in the page cache: reading with `RWF_NOWAIT` fails instead of
-/// waiting for the disk.
+/// An uncached write leaves nothing in the page cache, so a read needs the disk.
 #[test]
 #[ignore = "needs a disk: just system-tests"]
 fn uncached_writes_bypass_the_page_cache() {
@@ -93,23 +92,24 @@ fn uncached_writes_bypass_the_page_cache() {
     let buffer = vec![7; LEN + 4096];
     let aligned = buffer.as_ptr().align_offset(4096);
     let data = &buffer[aligned..aligned + LEN];
-    let is_cached = |name: &str| {
-        let file = std::fs::File::options().read(true).open(dir.path().join(name)).unwrap();
-        let mut read = vec![0; LEN];
-        let mut into = [std::io::IoSliceMut::new(&mut read)];
-        rustix::io::preadv2(&file, &mut into, 0, rustix::io::ReadWriteFlags::NOWAIT)
+    let bytes_from_disks = || -> usize {
+        let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+        let counter = counters.lines().find_map(|line| line.strip_prefix("read_bytes: "));
+        counter.unwrap().parse().unwrap()
     };
+    let needs_disk = |file: &dyn octopii_vfs::VfsFile| {
+        let before = bytes_from_disks();
+        file.read_exact_at(&mut vec![0; LEN], 0).unwrap();
+        bytes_from_disks() - before >= LEN
+    };
+
     let file = RealVfs.open(&dir.path().join("cached"), OpenMode::CreateNew).unwrap();
     file.write_all_at(data, 0).unwrap();
-    assert_eq!(is_cached("cached"), Ok(LEN));
-    // On a busy machine the kernel sometimes has the pages of a new file all the same.
-    let bypassed = (0..10).any(|i| {
-        let name = format!("past it {i}");
-        let file = RealVfs.open(&dir.path().join(&name), OpenMode::CreateNew).unwrap();
-        file.write_all_at_uncached(data, 0).unwrap();
-        is_cached(&name) == Err(rustix::io::Errno::AGAIN)
-    });
-    assert!(bypassed, "every uncached write filled the page cache");
+    assert!(!needs_disk(&*file));
+
+    let file = RealVfs.open(&dir.path().join("uncached"), OpenMode::CreateNew).unwrap();
+    file.write_all_at_uncached(data, 0).unwrap();
+    assert!(needs_disk(&*file));
 }
 
 #[test]
