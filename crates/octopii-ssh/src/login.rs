@@ -212,7 +212,11 @@ impl LoginManager {
     ) -> Result<Login, Error> {
         let idle = self.reach(host).await?;
         let first_frames = tunnel.open().await;
-        self.ask(host, idle, request.clone(), &first_frames).await
+        let encrypted = idle.settings.encrypts;
+        if encrypted {
+            tunnel.allow_plain_frames();
+        }
+        self.ask(host, idle, Request { encrypted, ..request.clone() }, &first_frames).await
     }
 
     /// Logs in to `host`, and starts the remote side there. Repeats an upload that has lost its

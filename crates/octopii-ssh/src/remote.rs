@@ -193,6 +193,9 @@ async fn attend(
     let command = SocketAddr::new(loopback, TUNNEL_PORT);
     let path = if request.probe.is_some() { DatagramPath::Undecided } else { DatagramPath::Tunnel };
     tunnels.open_with(command, Arc::<Pipe>::clone(&pipe), path);
+    if request.encrypted {
+        tunnels.allow_plain_frames(command, Arc::clone(&pipe));
+    }
 
     let mut answering = JoinSet::new();
     let mut hole_puncher = None;

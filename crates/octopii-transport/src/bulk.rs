@@ -13,8 +13,8 @@
 //! 5. However the detour ends, the receiver says over QUIC how many bytes it has taken. The rest
 //!    follows on QUIC.
 //!
-//! A local copy takes the same steps, with a queue in [`memory`] in place of TCP.
-//! `formats/bulk.md` has the bytes.
+//! A local copy takes the same steps, with a queue in [`memory`] in place of TCP. A copy through ssh
+//! has [plain frames](crate::socket::pipe::plain) in that place. `formats/bulk.md` has the bytes.
 //!
 //! `OCTOPII_LOG=octopii_transport::bulk=trace` at the sender prints each measurement and decision.
 
@@ -43,6 +43,8 @@ use self::meeting::RendezvousTable;
 pub use self::memory::MemoryLink;
 pub(crate) use self::receiver::receive;
 use crate::internal::Tunnels;
+use crate::socket::pipe::Pipe;
+use crate::socket::pipe::plain::PlainId;
 use crate::socket::tunnels::DatagramPath;
 use crate::{Connection, Executor, Monitor};
 
@@ -64,6 +66,11 @@ const MAX_PER_PEER: usize = 8;
 /// Binds one bulk connection to its control stream.
 type BulkSecret = [u8; 32];
 
+/// Returns the id of the plain frames for a control stream.
+fn plain_id(secret: &BulkSecret) -> PlainId {
+    std::array::from_fn(|index| secret[index])
+}
+
 /// How an endpoint gets bulk connections.
 #[derive(Debug, Clone, Default)]
 pub enum BulkRoute {
@@ -76,6 +83,8 @@ pub enum BulkRoute {
     Listen,
     /// The peer is in the same process, and has a clone of this link.
     Memory(MemoryLink),
+    /// The peer is at the other end of this encrypted pipe. Its tunnel selects this route.
+    Pipe(Arc<Pipe>),
 }
 
 /// What the bulk connections of an endpoint share.
@@ -134,12 +143,12 @@ impl BulkShared {
     /// and a connection in an undecided tunnel can still get one.
     fn route(&self, connection: &Connection) -> BulkRoute {
         let route = self.chosen_route();
-        let needs_tcp = matches!(route, BulkRoute::Dial | BulkRoute::Listen);
-        if needs_tcp && self.path(connection) == DatagramPath::Tunnel {
-            BulkRoute::Off
-        } else {
-            route
+        if matches!(route, BulkRoute::Memory(_)) || self.path(connection) != DatagramPath::Tunnel {
+            return route;
         }
+        let addr = connection.remote_addr();
+        let pipe = self.tunnels.as_ref().and_then(|tunnels| tunnels.encrypted_pipe(addr));
+        pipe.map_or(BulkRoute::Off, BulkRoute::Pipe)
     }
 
     /// Returns what carries `connection`. TCP and a simulated network count as tunnels.

@@ -67,6 +67,7 @@ impl SessionPlan {
             suspects: self.suspects.clone(),
             tcp: self.transport == Transport::Tcp,
             bulk: self.transport == Transport::Auto,
+            encrypted: false,
             silence: self.silence,
             items: self.items,
             probe: None,

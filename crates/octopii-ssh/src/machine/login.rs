@@ -127,6 +127,8 @@ pub struct SshHostConfig {
     pub adds_keys_to_agent: bool,
     /// Whether the program is known to print its errors.
     pub prints_errors: bool,
+    /// Whether the program is known to encrypt its connection.
+    pub encrypts: bool,
 }
 
 /// How a login has ended.

@@ -259,6 +259,8 @@ impl SshHostConfig {
             is_old_version: value("pubkeyacceptedkeytypes ").is_some(),
             adds_keys_to_agent: value("addkeystoagent ").is_some_and(|it| it != "false"),
             prints_errors: value("loglevel ").is_some_and(|it| !["SILENT", "QUIET"].contains(&it)),
+            // HPN-SSH can turn its cipher off after the login.
+            encrypts: value("ciphers ").is_some() && value("noneswitch ") != Some("yes"),
         }
     }
 }

@@ -78,6 +78,11 @@ impl Tunnel {
         }
     }
 
+    /// Lets long streams bypass QUIC in the ssh connection of the latest [`open`](Self::open).
+    pub(crate) fn allow_plain_frames(&self) {
+        self.tunnels.allow_plain_frames(self.addr, Arc::clone(&self.pipe));
+    }
+
     /// Takes the dial that [`open`](Self::open) has begun. Dropping the future ends that dial.
     pub(crate) fn take_early_dial(
         &mut self,

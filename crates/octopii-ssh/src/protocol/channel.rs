@@ -48,7 +48,7 @@ impl SshChannel {
     ) -> impl Future<Output = io::Result<()>> {
         pipe.connect(self.frames, self.writer, silence, move |kind, body| match kind {
             FrameKind::Message => on_message(serde_json::from_slice(body)?),
-            FrameKind::Datagram | FrameKind::Padding => Ok(()),
+            FrameKind::Datagram | FrameKind::Plain | FrameKind::Padding => Ok(()),
             FrameKind::Job => Err(unexpected()),
         })
     }

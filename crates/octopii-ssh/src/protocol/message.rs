@@ -96,6 +96,8 @@ pub(crate) struct Request {
     pub(crate) tcp: bool,
     /// Whether the remote side takes part in bulk connections.
     pub(crate) bulk: bool,
+    /// Whether the login program is known to encrypt, so that it may carry plain frames.
+    pub(crate) encrypted: bool,
     /// Time without data after which the remote side ends.
     pub(crate) silence: Duration,
     /// Number of files and directories that the command sends.

@@ -109,6 +109,7 @@ impl Scene {
         let request = Request {
             tcp: false,
             bulk: false,
+            encrypted: false,
             silence: SILENCE,
             items: 1,
             probe: None,

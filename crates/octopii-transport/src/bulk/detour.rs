@@ -53,7 +53,7 @@ pub(super) struct DetourSender<'a> {
     link: BulkConnection,
     connection: &'a Connection,
     peer: SocketAddr,
-    /// `None` for a connection in memory.
+    /// `None` unless the connection is one of TCP.
     monitor: Option<&'a Monitor>,
     backlog: &'a mut SendBacklog,
     unconfirmed: VecDeque<Bytes>,
@@ -287,7 +287,7 @@ impl<'a> DetourSender<'a> {
     fn judge_period(&mut self, rate_to_beat: f64) -> io::Result<()> {
         if self.has_sent_all && self.unconfirmed.is_empty() {
             return Err(io::Error::other(
-                "all data is confirmed, but the TCP connection has not closed yet",
+                "all data is confirmed, but the bulk connection has not closed yet",
             ));
         }
         if self.confirmed_at.elapsed() >= IDLE {

@@ -24,6 +24,9 @@ pub(super) const PERIOD: Duration = Duration::from_millis(500);
 const MAX_RTT: Duration = Duration::from_millis(2);
 const MAX_LOSS: f64 = 0.005;
 
+/// On a longer path, the window of a detour could limit plain frames before the cipher of ssh does.
+const MAX_PIPE_RTT: Duration = Duration::from_millis(10);
+
 /// Below this rate, in bytes per second, QUIC keeps no processor busy.
 const MIN_RATE: f64 = 30e6;
 
@@ -70,9 +73,7 @@ impl QuicSample {
     /// Returns the rate that TCP must reach to stay on a saturated link, or why it is not worth a
     /// try.
     pub(super) fn rate_to_beat(self) -> Result<f64, &'static str> {
-        let LinkLoad { delivered, waited } = self.load;
-        let waits_little =
-            delivered >= KNOWN_LOAD && delivered as f64 > FAST_LINK * waited.as_secs_f64();
+        let waits_little = self.link_exceeds(FAST_LINK);
         if self.min_rtt > MAX_RTT {
             Err("the round-trip time is too long")
         } else if self.loss > MAX_LOSS {
@@ -84,6 +85,24 @@ impl QuicSample {
         } else {
             Ok(FAST_LINK.max(GAIN * self.rate))
         }
+    }
+
+    /// The same for plain frames. They take the same ssh connection as QUIC, so they need not beat
+    /// it. On a slow link they would save nothing, and fill its queue.
+    pub(super) fn rate_to_keep_in_pipe(self) -> Result<f64, &'static str> {
+        if self.min_rtt > MAX_PIPE_RTT {
+            Err("the round-trip time is too long")
+        } else if self.rate < MIN_RATE || !self.link_exceeds(MIN_RATE) {
+            Err("the transfer is slow")
+        } else {
+            Ok(MIN_RATE / 2.0)
+        }
+    }
+
+    /// Returns whether the sender has waited less than it would for a link of this `rate`.
+    fn link_exceeds(self, rate: f64) -> bool {
+        let LinkLoad { delivered, waited } = self.load;
+        delivered >= KNOWN_LOAD && delivered as f64 > rate * waited.as_secs_f64()
     }
 }
 
@@ -125,6 +144,29 @@ mod tests {
                 proven_rate: 100e6,
             };
             assert_eq!(sample.rate_to_beat().is_ok(), moves, "{case}");
+        }
+    }
+
+    #[test]
+    fn only_near_and_fast_pipes_get_plain_frames() {
+        // The rate into the pipe in MB/s, the MB delivered in a second of waiting, and the round
+        // trip in ms.
+        for (case, rate, delivered, rtt, moves) in [
+            ("limited by the cipher", 100, 100, 1, true),
+            ("first window on any link", 900, 1, 1, false),
+            ("burst into the queue of 100 Mbit/s", 900, 12, 1, false),
+            ("rate limit", 10, 400, 1, false),
+            ("long path", 40, 40, 50, false),
+        ] {
+            let load = LinkLoad { delivered: delivered * 1_000_000, waited: Duration::from_secs(1) };
+            let sample = QuicSample {
+                rate: f64::from(rate) * 1e6,
+                loss: 0.0,
+                min_rtt: Duration::from_millis(rtt),
+                load,
+                proven_rate: 0.0,
+            };
+            assert_eq!(sample.rate_to_keep_in_pipe().is_ok(), moves, "{case}");
         }
     }
 

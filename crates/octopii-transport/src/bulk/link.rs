@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 
 use super::memory::MemoryReader;
 use super::records::RecordCipher;
+use crate::socket::pipe::plain::PlainWriter;
 use crate::socket::read_buffers::ReadBuffers;
 
 /// Bytes per read from TCP. They are still in the processor's cache when the application copies
@@ -25,6 +26,7 @@ pub(super) enum BulkWriter {
     Tcp(Box<TcpWriter>),
     /// `None` after the end.
     Memory(Option<mpsc::UnboundedSender<Bytes>>),
+    Pipe(PlainWriter),
 }
 
 #[derive(Debug)]
@@ -40,6 +42,7 @@ pub(super) struct TcpWriter {
 pub(super) enum BulkReader {
     Tcp(Box<TcpReader>),
     Memory(MemoryReader),
+    Pipe(mpsc::Receiver<Bytes>),
 }
 
 #[derive(Debug)]
@@ -61,6 +64,10 @@ impl BulkWriter {
             Self::Tcp(tcp) => tcp.records.seal(piece, &mut tcp.sealed),
             Self::Memory(Some(queue)) => queue.send(piece.clone()).map_err(io::Error::other),
             Self::Memory(None) => Err(io::ErrorKind::BrokenPipe.into()),
+            Self::Pipe(plain) => {
+                plain.push(piece);
+                Ok(())
+            }
         }
     }
 
@@ -69,26 +76,26 @@ impl BulkWriter {
         match self {
             Self::Tcp(tcp) => tcp.records.seal_end(&mut tcp.sealed)?,
             Self::Memory(queue) => *queue = None,
+            Self::Pipe(plain) => plain.push_end(),
         }
         Ok(())
     }
 
     pub(super) fn needs_flush(&self) -> bool {
-        matches!(self, Self::Tcp(tcp) if !tcp.sealed.is_empty())
+        match self {
+            Self::Tcp(tcp) => !tcp.sealed.is_empty(),
+            Self::Memory(_) => false,
+            Self::Pipe(plain) => plain.needs_flush(),
+        }
     }
 
     /// Cancel-safe.
     pub(super) async fn flush(&mut self) -> io::Result<()> {
-        let Self::Tcp(tcp) = self else { return Ok(()) };
-        while tcp.written < tcp.sealed.len() {
-            match tcp.socket.write(&tcp.sealed[tcp.written..]).await? {
-                0 => return Err(io::ErrorKind::WriteZero.into()),
-                len => tcp.written += len,
-            }
+        match self {
+            Self::Tcp(tcp) => tcp.flush().await,
+            Self::Memory(_) => Ok(()),
+            Self::Pipe(plain) => plain.flush().await,
         }
-        tcp.sealed.clear();
-        tcp.written = 0;
-        Ok(())
     }
 
     /// Limits the bytes in flight. TCP would otherwise fill the queues of the path, and calls would
@@ -96,6 +103,20 @@ impl BulkWriter {
     pub(super) fn keep_queue_short(&self) -> io::Result<()> {
         let Self::Tcp(tcp) = self else { return Ok(()) };
         SockRef::from(&tcp.socket).set_send_buffer_size(SHORT_QUEUE)
+    }
+}
+
+impl TcpWriter {
+    async fn flush(&mut self) -> io::Result<()> {
+        while self.written < self.sealed.len() {
+            match self.socket.write(&self.sealed[self.written..]).await? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                len => self.written += len,
+            }
+        }
+        self.sealed.clear();
+        self.written = 0;
+        Ok(())
     }
 }
 
@@ -114,6 +135,7 @@ impl BulkReader {
         match self {
             Self::Tcp(tcp) => tcp.read().await,
             Self::Memory(memory) => Ok(memory.read().await),
+            Self::Pipe(plain) => Ok(plain.recv().await),
         }
     }
 }

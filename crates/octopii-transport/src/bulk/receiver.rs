@@ -14,7 +14,7 @@ use super::control::{BulkPort, ControlMessage, unexpected};
 use super::handshake::BulkHandshake;
 use super::link::BulkReader;
 use super::meeting::{BulkRole, Rendezvous};
-use super::{BulkRoute, BulkSecret, BulkShared};
+use super::{BulkRoute, BulkSecret, BulkShared, plain_id};
 use crate::connection::stream::detours::DetourAnnouncer;
 use crate::{Connection, RecvStream, SendStream};
 
@@ -104,6 +104,7 @@ impl BulkReceiver<'_> {
             BulkRoute::Memory(link) => {
                 link.claim(secret).map(BulkReader::Memory).ok_or_else(unexpected)
             }
+            BulkRoute::Pipe(pipe) => Ok(BulkReader::Pipe(pipe.read_plain(plain_id(secret)))),
             BulkRoute::Dial | BulkRoute::Listen => {
                 let mut rendezvous =
                     Rendezvous::open(self.bulk, self.connection, secret, BulkRole::Receiver)?;

@@ -16,13 +16,14 @@ use super::gauge::{FAST_LINK, MUCH_LEFT, QuicSample, SAMPLE};
 use super::handshake::BulkHandshake;
 use super::link::BulkWriter;
 use super::meeting::{BulkRole, Rendezvous};
-use super::{BulkPermit, BulkRoute, BulkSecret, BulkShared, FIRST_BYTE, MAX_CONNECTIONS};
+use super::{BulkPermit, BulkRoute, BulkSecret, BulkShared, FIRST_BYTE, MAX_CONNECTIONS, plain_id};
 use crate::connection::BulkDiverterFactory;
 use crate::connection::slots::StreamClass;
 use crate::connection::stream::backlog::{BacklogChannels, PIECE, SendBacklog};
 use crate::connection::stream::quic_send::QuicSend;
 use crate::connection::stream::{BulkDiverter, lost};
 use crate::internal::Backoff;
+use crate::socket::pipe::plain::PlainWriter;
 use crate::work_class::WorkClass;
 use crate::{Connection, StreamError, StreamKind, congestion};
 
@@ -72,7 +73,7 @@ impl BulkDiverterFactory for BulkShared {
         let by_test = *self.forced_from.lock();
         let forced_from = match self.route(connection) {
             BulkRoute::Off => return None,
-            BulkRoute::Dial | BulkRoute::Listen => by_test,
+            BulkRoute::Dial | BulkRoute::Listen | BulkRoute::Pipe(_) => by_test,
             BulkRoute::Memory(_) => by_test.or(Some(IN_MEMORY_FROM)),
         };
         Some(Box::new(BulkSender {
@@ -111,7 +112,8 @@ impl BulkDiverter for BulkSender {
         if self.is_forced {
             return true;
         }
-        if !self.bulk.path(&self.connection).is_udp() {
+        let is_in_pipe = matches!(self.bulk.route(&self.connection), BulkRoute::Pipe(_));
+        if !is_in_pipe && !self.bulk.path(&self.connection).is_udp() {
             return false;
         }
         if self.is_for_calls && self.bulk.places.available_permits() <= MAX_CONNECTIONS / 2 {
@@ -121,12 +123,12 @@ impl BulkDiverter for BulkSender {
             return false;
         }
         let Some(sample) = self.take_sample(now) else { return false };
-        let verdict = sample.rate_to_beat();
-        tracing::trace!(peer = %self.connection.remote_addr(), ?sample, "{}", verdict.err().unwrap_or("trying TCP"));
+        let verdict = if is_in_pipe { sample.rate_to_keep_in_pipe() } else { sample.rate_to_beat() };
+        tracing::trace!(peer = %self.connection.remote_addr(), ?sample, "{}", verdict.err().unwrap_or("trying a bulk connection"));
         let Ok(rate) = verdict else { return false };
         // Beside another bulk connection, the sample has the rate of TCP, which TCP cannot beat.
         let is_alone = self.connection.state().bulk.load().is_none();
-        self.rate_to_beat = if is_alone { rate } else { FAST_LINK };
+        self.rate_to_beat = if is_alone { rate } else { rate.min(FAST_LINK) };
         true
     }
 
@@ -301,6 +303,12 @@ async fn establish(
                 .write(&mut control)
                 .await?;
             BulkWriter::Memory(Some(queue))
+        }
+        BulkRoute::Pipe(pipe) => {
+            ControlMessage::Request { stream, secret, port: BulkPort::None }
+                .write(&mut control)
+                .await?;
+            BulkWriter::Pipe(PlainWriter::new(pipe, plain_id(&secret)))
         }
         BulkRoute::Dial | BulkRoute::Listen => {
             let mut rendezvous = Rendezvous::open(&bulk, &connection, &secret, BulkRole::Sender)?;

@@ -1,6 +1,7 @@
 //! Datagrams in frames on a stream of bytes: an ssh connection, or a TCP connection.
 
 mod frame;
+pub(crate) mod plain;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,13 +16,16 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 
 pub use self::frame::{FrameKind, decode, encode};
+use self::plain::PlainQueues;
 use super::DatagramSocket;
 use super::read_buffers::ReadBuffers;
-use super::tunnels::Tunnels;
+
+/// Maximum number of unacknowledged bytes of a connection in a pipe.
+pub(super) const WINDOW: usize = 6 << 20;
 
 /// Maximum number of bytes that wait for the stream. The window of a connection stops its sender
 /// long before.
-const MAX_OUTGOING: usize = 2 * Tunnels::WINDOW;
+const MAX_OUTGOING: usize = 2 * WINDOW;
 
 /// Maximum number of datagrams that wait for the endpoint. Beyond it, the pipe stops reading.
 const MAX_INCOMING: usize = 256;
@@ -49,10 +53,13 @@ pub struct Pipe {
     /// Encoded frames. `None` without a stream.
     outgoing: Mutex<Option<Vec<u8>>>,
     has_outgoing: Notify,
+    /// Signals that `outgoing` has been emptied.
+    has_room: Notify,
     /// Number of further writes that wait for more frames.
     writes_to_gather: AtomicU32,
     arrived: mpsc::Sender<Bytes>,
     incoming: Mutex<mpsc::Receiver<Bytes>>,
+    plain: PlainQueues,
     is_loop: bool,
 }
 
@@ -87,9 +94,11 @@ impl Pipe {
         Self {
             outgoing: Mutex::default(),
             has_outgoing: Notify::new(),
+            has_room: Notify::new(),
             writes_to_gather: AtomicU32::new(0),
             arrived,
             incoming: Mutex::new(incoming),
+            plain: PlainQueues::default(),
             is_loop,
         }
     }
@@ -108,8 +117,12 @@ impl Pipe {
         let reading = async move {
             while let Some((kind, body)) = frames.next(silence).await? {
                 inspect(kind, &body)?;
-                if kind == FrameKind::Datagram {
-                    self.arrived.send(body).await.map_err(io::Error::other)?;
+                match kind {
+                    FrameKind::Datagram => {
+                        self.arrived.send(body).await.map_err(io::Error::other)?;
+                    }
+                    FrameKind::Plain => self.plain.deliver(body)?,
+                    FrameKind::Message | FrameKind::Padding | FrameKind::Job => {}
                 }
             }
             Ok(())
@@ -125,6 +138,7 @@ impl Pipe {
                 if let Some(outgoing) = self.outgoing.lock().as_mut() {
                     std::mem::swap(outgoing, &mut batch);
                 }
+                self.has_room.notify_waiters();
                 writer.write_all(&batch).await?;
                 let needed = if batch.len() < SMALL_BUFFER { BUFFER } else { MAX_OUTGOING };
                 batch.clear();
@@ -136,7 +150,7 @@ impl Pipe {
                 ended = reading => ended,
                 failed = writing => failed,
             };
-            *self.outgoing.lock() = None;
+            self.reset(None);
             ended
         }
     }
@@ -162,7 +176,13 @@ impl Pipe {
 
     /// Drops the frames for an earlier stream, and accepts frames for the next one.
     pub fn restart(&self) {
-        *self.outgoing.lock() = Some(Vec::new());
+        self.reset(Some(Vec::new()));
+    }
+
+    fn reset(&self, outgoing: Option<Vec<u8>>) {
+        *self.outgoing.lock() = outgoing;
+        self.has_room.notify_waiters();
+        self.plain.end_all();
     }
 
     /// Waits for frames after a [`restart`](Self::restart), and takes them. For a caller that

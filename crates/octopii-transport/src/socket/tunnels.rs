@@ -2,7 +2,7 @@
 //!
 //! Without UDP, the ssh connection carries the same datagrams. A *tunnel* replaces UDP for one
 //! address, below QUIC. A connection can therefore move into it with its streams, and there is one
-//! transfer protocol. The cost is a second encryption.
+//! transfer protocol. The cost is a second encryption, which only plain frames avoid.
 //!
 //! The window is the backpressure of a tunnel. Its queue is longer than the window, so it drops
 //! nothing. A socket that blocks would stop the connections to all other hosts too.
@@ -29,6 +29,7 @@ use self::probes::ProbeReaders;
 pub use self::probes::{ProbeSize, ProbeToken, UdpProbe};
 pub use self::switch::{DatagramPath, SentTotals};
 pub(crate) use self::switch::{MOVABLE_MTU, PathSwitch, SelectedPath};
+use super::pipe::{self, Pipe};
 use super::{DatagramSocket, canonical};
 
 /// Unacknowledged bytes of all tunnels that share their window. Each of these bytes can wait in the
@@ -89,6 +90,8 @@ struct Tunnel {
     switch: Arc<PathSwitch>,
     /// Where other nodes can dial the peer.
     public_addr: Option<SocketAddr>,
+    /// The pipe of the tunnel, if it may carry plain frames.
+    encrypted_pipe: Option<Arc<Pipe>>,
     has_ended: bool,
     is_idle: bool,
 }
@@ -113,7 +116,7 @@ impl Tunnels {
     pub const MAX_DATAGRAM: u16 = 16 << 10;
 
     /// Maximum number of unacknowledged bytes of a connection in a tunnel.
-    pub const WINDOW: usize = 6 << 20;
+    pub const WINDOW: usize = pipe::WINDOW;
 
     /// Returns tunnels whose windows shrink with their number, for a sender with many hosts.
     #[doc(hidden)]
@@ -169,6 +172,7 @@ impl Tunnels {
             signal: signal.clone(),
             switch: Arc::new(PathSwitch::new(path, Self::WINDOW)),
             public_addr: Some(addr),
+            encrypted_pipe: None,
             has_ended: false,
             is_idle: false,
         };
@@ -206,6 +210,15 @@ impl Tunnels {
     pub fn set_public_addr(&self, addr: SocketAddr, public_addr: Option<SocketAddr>) {
         if let Some(tunnel) = self.0.lock().tunnels.get_mut(&canonical(addr)) {
             tunnel.public_addr = public_addr;
+        }
+    }
+
+    /// Lets long streams use plain frames in the `pipe` of this tunnel, until it is opened again.
+    /// The stream of that pipe must be encrypted, and lead to this peer alone.
+    #[doc(hidden)]
+    pub fn allow_plain_frames(&self, addr: SocketAddr, pipe: Arc<Pipe>) {
+        if let Some(tunnel) = self.0.lock().tunnels.get_mut(&canonical(addr)) {
+            tunnel.encrypted_pipe = Some(pipe);
         }
     }
 
@@ -259,6 +272,10 @@ impl Tunnels {
         self.0.lock().tunnels.get(&canonical(addr)).map_or(Some(addr), |it| it.public_addr)
     }
 
+    pub(crate) fn encrypted_pipe(&self, addr: SocketAddr) -> Option<Arc<Pipe>> {
+        self.0.lock().tunnels.get(&canonical(addr))?.encrypted_pipe.clone()
+    }
+
     pub(crate) fn has_ended(&self, addr: SocketAddr) -> bool {
         self.0.lock().tunnels.get(&canonical(addr)).is_some_and(|tunnel| tunnel.has_ended)
     }
@@ -290,7 +307,6 @@ pub(crate) fn is_carried(addr: SocketAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::socket::pipe::Pipe;
 
     #[test]
     fn only_tunnels_in_use_take_a_share_of_the_window() {

@@ -6,6 +6,9 @@ use bytes::{Buf, Bytes, BytesMut};
 
 const HEADER: usize = 3;
 
+const KINDS: [FrameKind; 5] =
+    [FrameKind::Datagram, FrameKind::Message, FrameKind::Padding, FrameKind::Job, FrameKind::Plain];
+
 /// What a frame contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameKind {
@@ -17,24 +20,29 @@ pub enum FrameKind {
     Padding = 3,
     /// A piece of the job of `octopii rsync`, before the request.
     Job = 4,
+    /// Content of a bulk connection, outside QUIC.
+    Plain = 5,
 }
 
 /// Appends a frame. Fails if the body has more than 65,535 bytes.
 pub fn encode(kind: FrameKind, body: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
-    let len = u16::try_from(body.len()).map_err(|_| io::Error::other("the message is too long"))?;
+    encode_parts(kind, &[body], to)
+}
+
+/// Appends a frame whose body consists of these `parts`.
+pub(super) fn encode_parts(kind: FrameKind, parts: &[&[u8]], to: &mut Vec<u8>) -> io::Result<()> {
+    let len: usize = parts.iter().map(|part| part.len()).sum();
+    let len = u16::try_from(len).map_err(|_| io::Error::other("the message is too long"))?;
     to.push(kind as u8);
     to.extend_from_slice(&len.to_le_bytes());
-    to.extend_from_slice(body);
+    parts.iter().for_each(|part| to.extend_from_slice(part));
     Ok(())
 }
 
 /// Takes the first frame out of `buffer`, without a copy. Returns `None` if it is incomplete.
 pub fn decode(buffer: &mut BytesMut) -> io::Result<Option<(FrameKind, Bytes)>> {
     let Some(&[kind, low, high]) = buffer.first_chunk::<HEADER>() else { return Ok(None) };
-    let Some(kind) = [FrameKind::Datagram, FrameKind::Message, FrameKind::Padding, FrameKind::Job]
-        .into_iter()
-        .find(|known| *known as u8 == kind)
-    else {
+    let Some(kind) = KINDS.into_iter().find(|known| *known as u8 == kind) else {
         let text = buffer[..buffer.len().min(60)].escape_ascii();
         return Err(io::Error::other(format!(
             "another program has written \"{text}\" to the connection"
