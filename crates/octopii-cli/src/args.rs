@@ -37,7 +37,7 @@ pub(crate) use self::http::HttpTokenCommand;
 pub(crate) use self::node::{DEFAULT_PORT, DemoArgs, NodeArgs, Sabotage, UpArgs};
 pub(crate) use self::patterns::PatternArg;
 pub(crate) use self::release::{ReleaseCommand, ReleaseFollow, ReleasePut, SwitchArgs, WaitArgs};
-pub(crate) use self::ssh::{RemoteArgs, SshArgs};
+pub(crate) use self::ssh::SshArgs;
 pub(crate) use self::transfer::{Ack, RecvArgs, SendArgs, TicketArgs, TransferArgs};
 pub(crate) use self::usage::{exit_with_usage_error, parse_or_exit};
 pub(crate) use self::wal::{WalCommand, WalDump};
@@ -113,9 +113,6 @@ pub(crate) enum Command {
         /// Directory for the pages
         dir: PathBuf,
     },
-    /// The side of `send`, `get` and `ls` that ssh starts on a host
-    #[command(hide = true)]
-    Remote(RemoteArgs),
 }
 
 impl Command {

@@ -12,7 +12,6 @@ pub(crate) mod manual;
 pub(crate) mod node;
 pub(crate) mod recv;
 pub(crate) mod release;
-pub(crate) mod remote;
 pub(crate) mod rsync;
 pub(crate) mod send;
 pub(crate) mod share;

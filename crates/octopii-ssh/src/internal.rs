@@ -22,7 +22,7 @@ pub use crate::peer_name::PeerName;
 pub use crate::private_dir::private_dir;
 pub use crate::protocol::channel::{BoxedReader, BoxedWriter};
 pub use crate::protocol::message::{
-    LONGEST_OUTAGE, OTHER_VERSION_EXIT, REMOTE_OUTPUT, ReceivePermissions, SILENCE, Task, WARNING,
+    LONGEST_OUTAGE, REMOTE_OUTPUT, ReceivePermissions, SILENCE, Task, WARNING,
 };
 pub use crate::protocol::permits::{Permit, Permits, PortableExclude};
 pub use crate::protocol::streams::{read_value, write_value};
@@ -47,6 +47,7 @@ pub mod remote {
     //! The side on the host.
 
     pub use crate::remote::{
-        AfterSwitch, JobHandler, RemoteSide, check_version, probe, remove_upload, serve,
+        AfterSwitch, JobHandler, RemoteRequest, RemoteSide, confirm_version, remove_upload, serve,
+        verify_upload,
     };
 }

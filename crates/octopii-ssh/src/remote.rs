@@ -1,5 +1,6 @@
 //! `octopii remote`: the side on the host. It does one task, and ends with its ssh connection.
 
+mod arguments;
 mod bundles;
 mod destination;
 mod inbox;
@@ -29,6 +30,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::task::JoinSet;
 
+pub use self::arguments::RemoteRequest;
 pub use self::jobs::{AfterSwitch, JobHandler};
 use self::probes::HolePuncher;
 use super::error::{Error, ErrorKind};
@@ -37,7 +39,7 @@ use super::machine::{Machine, Superseded};
 use super::protocol::channel::{BoxedReader, BoxedWriter, SshChannel, enlarge, queue, unexpected};
 use super::protocol::message::{MARKER, Message, Pong, Request, SILENCE, Started, Task, VERSION};
 use super::signals::{StopSignal, watchdog};
-use super::upload::binary::{measure, open_own_binary};
+use super::upload::binary::measure;
 
 /// Port in the address that stands for the command in its tunnel. No UDP client has this port.
 const TUNNEL_PORT: u16 = 22;
@@ -60,24 +62,18 @@ pub fn remove_upload(file: &Path) {
     }
 }
 
-/// Fails unless the command that has logged in has the version of this program.
-pub fn check_version(of_command: &str) -> Result<(), Error> {
-    if of_command != VERSION {
-        return Err(Error::failed(format!(
-            "this host has Octopii {VERSION}, and the command has another version: use the same \
-             version on both machines"
-        )));
-    }
-    Ok(())
+/// Tells the script the version.
+pub fn confirm_version() -> Result<(), Error> {
+    writeln!(io::stdout(), "{MARKER} {VERSION}").map_err(Error::failed)
 }
 
-/// Tells the script the version. With a digest, first checks and syncs the uploaded `file`, or else
-/// this program.
-pub fn probe(sha256: Option<Digest>, file: Option<&Path>) -> Result<(), Error> {
-    if let Some(expected) = sha256 {
-        verify_upload(file, expected).map_err(Error::failed)?;
+/// Checks an uploaded file, and syncs it.
+pub fn verify_upload(path: &Path, expected: Digest) -> Result<(), Error> {
+    let file = std::fs::File::open(path).map_err(Error::failed)?;
+    if measure(&file).map_err(Error::failed)?.digest != expected {
+        return Err(Error::failed("the uploaded file is damaged"));
     }
-    writeln!(io::stdout(), "{MARKER} {VERSION}").map_err(Error::failed)
+    file.sync_all().map_err(Error::failed)
 }
 
 /// Serves a command on standard input and output, until it closes them.
@@ -295,15 +291,6 @@ impl MessageResponder {
         self.tunnels.mark_ended(self.command);
         self.node.endpoint().disconnect(self.command);
     }
-}
-
-fn verify_upload(path: Option<&Path>, expected: Digest) -> io::Result<()> {
-    // Under a loader, only the path leads to this program.
-    let file = path.map_or_else(open_own_binary, std::fs::File::open)?;
-    if measure(&file)?.digest != expected {
-        return Err(io::Error::other("the uploaded file is damaged"));
-    }
-    file.sync_all()
 }
 
 /// Returns a descriptor of `stream` that does not block. It is a pipe or a socket.

@@ -3,6 +3,7 @@
 pub(super) mod binary;
 pub(super) mod c_library;
 mod cross_arch;
+mod host_program;
 mod libraries;
 
 use std::collections::BTreeMap;
@@ -146,14 +147,21 @@ impl UploadCache {
 }
 
 impl ProgramUpload {
-    /// Reads this program. Blocks.
+    /// Reads the small program beside the command, or else the command itself. Blocks.
     fn own() -> Result<Self, NoUploadReason> {
         let mut file = open_own_binary()?;
-        let mut plain = Vec::new();
-        file.read_to_end(&mut plain)?;
-        let original = measure(&plain[..])?;
-        remember(&file, original.digest);
+        let mut command = Vec::new();
+        file.read_to_end(&mut command)?;
+        let of_command = measure(&command[..])?;
+        remember(&file, of_command.digest);
 
+        let (original, plain) = match host_program::read_beside(&command) {
+            Ok(small) => (measure(&small[..])?, small),
+            Err(e) => {
+                tracing::debug!(target: "octopii::ssh::upload", "cannot upload octopii-host: {e}");
+                (of_command, command)
+            }
+        };
         let libraries = loaded_libraries(&plain).unwrap_or_else(|e| {
             tracing::debug!(target: "octopii::ssh::upload", "cannot read the C library: {e}");
             BTreeMap::new()
@@ -163,8 +171,8 @@ impl ProgramUpload {
             libraries: libraries.collect::<io::Result<_>>()?,
             title: "the local octopii binary".to_owned(),
             needed_glibc: known_glibc(&plain),
-            // A login knows only the digest of the whole file.
-            program: UploadFile::new(original.digest.to_string(), without_symbols(plain))?,
+            // A login knows only the digest of the command's whole file.
+            program: UploadFile::new(of_command.digest.to_string(), without_symbols(plain))?,
             original,
         })
     }

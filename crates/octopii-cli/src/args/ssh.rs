@@ -1,14 +1,12 @@
 //! Arguments for hosts that ssh reaches.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use octopii::transfer::Digest;
 use octopii_ssh::internal::{Transport, parse_data_port};
 
-use super::{LinkPolicyArgs, parse};
+use super::LinkPolicyArgs;
 
 const SSH: &str = "Over ssh";
 
@@ -45,22 +43,4 @@ pub(crate) struct SshArgs {
 /// Returns the parser for the values of `--transport` that a command supports.
 pub(super) fn transport_among(words: &'static [&str]) -> impl TypedValueParser<Value = Transport> {
     PossibleValuesParser::new(words).try_map(|word| word.parse())
-}
-
-#[derive(Debug, clap::Parser)]
-pub(crate) struct RemoteArgs {
-    /// Version of the command that has logged in
-    pub(crate) command_version: String,
-    /// Only confirm that this program has that version
-    #[arg(long)]
-    pub(crate) probe: bool,
-    /// With --probe: fail unless this program has this SHA-256
-    #[arg(long, value_name = "HEX", value_parser = parse::digest, requires = "probe")]
-    pub(crate) sha256: Option<Digest>,
-    /// With --sha256: check this file instead of this program
-    #[arg(long, requires = "sha256")]
-    pub(crate) file: Option<PathBuf>,
-    /// First remove this temporary copy of the program, and its empty directory
-    #[arg(long, value_name = "FILE")]
-    pub(crate) unlink: Option<PathBuf>,
 }

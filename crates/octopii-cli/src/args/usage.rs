@@ -4,21 +4,15 @@ use std::fmt;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser};
+use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches};
 
-use super::{Args, Command, RemoteArgs, guesses, habits, help};
+use super::{Args, guesses, habits, help};
 use crate::exit::Failure;
 use crate::output::command_line::TYPED;
 use crate::output::{Output, escape_lines, log};
 
 /// Parses the arguments of this process, or exits. Records the typed options for printed commands.
 pub(crate) fn parse_or_exit() -> Args {
-    // Each copy starts this twice on its host. Building the other commands would take most of it.
-    if std::env::args_os().nth(1).is_some_and(|word| word == "remote") {
-        let remote = RemoteArgs::try_parse_from(std::env::args_os().skip(1));
-        return Args { json: false, command: Command::Remote(remote.unwrap_or_else(|e| exit(e))) };
-    }
-
     // clap would blame an option that nobody has typed.
     let has_option =
         std::env::args_os().any(|arg| arg.as_encoded_bytes().starts_with(b"--identity"));

@@ -16,10 +16,12 @@ use octopii_ssh::internal::WARNING;
 pub(crate) use octopii_ssh::internal::paths::ADVICE;
 use parking_lot::{Condvar, Mutex};
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::util::SubscriberInitExt;
 
 use super::screen::{above_bars, outside_questions};
 use super::warnings::WARNINGS;
@@ -66,9 +68,15 @@ pub(crate) static STDOUT: NonBlockingLog =
 /// counts repeated ones.
 pub(crate) fn init(default: &str, is_transfer: bool) {
     let counts_warnings = is_transfer && std::env::var_os("OCTOPII_LOG").is_none();
-    let filter = EnvFilter::try_from_env("OCTOPII_LOG").unwrap_or_else(|_| EnvFilter::new(default));
-    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| &STDERR);
-    subscriber.log_internal_errors(false).event_format(LogFormatter { counts_warnings }).init();
+    // An empty element would stand for the level `error`.
+    let chosen = std::env::var("OCTOPII_LOG").ok().and_then(|it| it.trim_matches(',').parse().ok());
+    let filter: Targets = chosen.or_else(|| default.parse().ok()).expect("the default is a filter");
+    let subscriber = tracing_subscriber::fmt()
+        .with_max_level(LevelFilter::TRACE)
+        .with_writer(|| &STDERR)
+        .log_internal_errors(false)
+        .event_format(LogFormatter { counts_warnings });
+    subscriber.finish().with(filter).init();
 }
 
 /// Prints how often warnings were repeated, at the end of the command.

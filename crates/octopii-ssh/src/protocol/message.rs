@@ -20,7 +20,7 @@ pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Exit code of a remote side that a command of another version has started. It must never change,
 /// because those commands read it.
-pub const OTHER_VERSION_EXIT: u8 = 114;
+pub(crate) const OTHER_VERSION_EXIT: u8 = 114;
 
 /// Default time without data after which the remote side ends. The command sends a ping every
 /// second, or datagrams.

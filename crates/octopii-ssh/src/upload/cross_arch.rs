@@ -4,15 +4,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use elf::ElfBytes;
 use elf::abi::{EM_AARCH64, EM_X86_64};
-use elf::endian::AnyEndian;
 use flate2::read::MultiGzDecoder;
 
-use super::binary::open_own_binary;
+use super::host_program::{build_of, has_other_owner, processor_of};
 use crate::protocol::message::VERSION;
 
 /// Variable with the directory of the programs. It replaces the directory of the package.
@@ -23,10 +20,6 @@ const PACKAGE_DIR: &str = "share/octopii";
 
 /// Maximum size of a program, in bytes. It leaves room for debug information.
 const MAX_SIZE: u64 = 1 << 30;
-
-/// Tells the version of a program that cannot run here. Every program contains this text, because
-/// it searches for the part before the version. That part must never change.
-static VERSION_MARK: &str = concat!("\0octopii-program-version=", env!("CARGO_PKG_VERSION"), "\0");
 
 /// A processor for which Linux packages exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -134,13 +127,11 @@ impl CrossArchProgram {
         let plain =
             plain.map_err(ProgramFileError::Compression)?.ok_or(ProgramFileError::TooLarge)?;
 
-        // The table of sections is at the end, so this also detects a truncated program.
-        let elf = ElfBytes::<AnyEndian>::minimal_parse(&plain)
-            .map_err(|_| ProgramFileError::NoProgram)?;
-        if elf.ehdr.e_machine != processor.elf_machine {
+        if processor_of(&plain).ok_or(ProgramFileError::NoProgram)? != processor.elf_machine {
             return Err(ProgramFileError::OtherProcessor(processor));
         }
-        let version = version_of(&plain).ok_or(ProgramFileError::NoVersion)?;
+        let build = build_of(&plain).ok_or(ProgramFileError::NoVersion)?;
+        let version: String = build.chars().take_while(char::is_ascii_graphic).collect();
         if version != VERSION {
             return Err(ProgramFileError::OtherVersion(version));
         }
@@ -190,10 +181,8 @@ fn names_of_own_dir() -> Vec<PathBuf> {
 /// Returns a file in [`PACKAGE_DIR`], or one of both directories of that path, if its owner could
 /// not also change this program. For a command in `/tmp/bin`, anyone can create `/tmp/share`.
 fn foreign_part(file: &Path) -> io::Result<Option<&Path>> {
-    let installer = open_own_binary()?.metadata()?.uid();
-    let trusted = [0, rustix::process::geteuid().as_raw(), installer];
     for path in file.ancestors().take(3) {
-        if !trusted.contains(&fs::symlink_metadata(path)?.uid()) {
+        if has_other_owner(path)? {
             return Ok(Some(path));
         }
     }
@@ -205,14 +194,4 @@ fn read_limited(source: impl Read) -> io::Result<Option<Vec<u8>>> {
     let mut bytes = Vec::new();
     source.take(MAX_SIZE + 1).read_to_end(&mut bytes)?;
     Ok((bytes.len() as u64 <= MAX_SIZE).then_some(bytes))
-}
-
-fn version_of(program: &[u8]) -> Option<String> {
-    // Otherwise, the optimizer could keep only the part that the search needs.
-    let mark = std::hint::black_box(VERSION_MARK);
-    let label = mark.split_inclusive('=').next()?;
-
-    let start = memchr::memmem::find(program, label.as_bytes())? + label.len();
-    let version = program[start..].iter().take(64).take_while(|byte| byte.is_ascii_graphic());
-    Some(version.copied().map(char::from).collect())
 }

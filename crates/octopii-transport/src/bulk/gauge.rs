@@ -158,7 +158,8 @@ mod tests {
             ("rate limit", 10, 400, 1, false),
             ("long path", 40, 40, 50, false),
         ] {
-            let load = LinkLoad { delivered: delivered * 1_000_000, waited: Duration::from_secs(1) };
+            let load =
+                LinkLoad { delivered: delivered * 1_000_000, waited: Duration::from_secs(1) };
             let sample = QuicSample {
                 rate: f64::from(rate) * 1e6,
                 loss: 0.0,

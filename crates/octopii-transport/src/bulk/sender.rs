@@ -123,7 +123,8 @@ impl BulkDiverter for BulkSender {
             return false;
         }
         let Some(sample) = self.take_sample(now) else { return false };
-        let verdict = if is_in_pipe { sample.rate_to_keep_in_pipe() } else { sample.rate_to_beat() };
+        let verdict =
+            if is_in_pipe { sample.rate_to_keep_in_pipe() } else { sample.rate_to_beat() };
         tracing::trace!(peer = %self.connection.remote_addr(), ?sample, "{}", verdict.err().unwrap_or("trying a bulk connection"));
         let Ok(rate) = verdict else { return false };
         // Beside another bulk connection, the sample has the rate of TCP, which TCP cannot beat.

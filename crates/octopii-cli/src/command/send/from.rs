@@ -1,11 +1,8 @@
 //! `octopii send --from`, on the user's machine.
 
-mod source;
-
 use octopii_copy::internal::SendFromJob;
 use octopii_ssh::internal::{HostPath, LoginBroker, StopSignal};
 
-pub(crate) use self::source::serve;
 use crate::args::SendArgs;
 use crate::delivery::printer::{Direction, EventPrinter};
 use crate::exit::Failure;

@@ -1,4 +1,5 @@
-//! The `octopii` command. It parses the arguments and calls the library.
+//! The `octopii` command, which parses the arguments and calls the library, and `octopii-host`, its
+//! small part for ssh hosts. This crate has no API.
 
 #![expect(
     clippy::disallowed_methods,
@@ -11,6 +12,7 @@ mod context;
 mod delivery;
 mod exit;
 mod files;
+mod host;
 mod identity;
 mod issued;
 mod local_cluster;
@@ -25,17 +27,17 @@ mod ticket;
 use std::process::ExitCode;
 
 use futures_util::future::LocalBoxFuture;
-use octopii::OctopiiRuntime;
 use octopii::internal::{Misspelling, find_misspelt_variable};
-use octopii_ssh::internal::{answer_if_askpass, enforce_signals, survive_file_size_limit};
+use octopii_ssh::internal::{answer_if_askpass, survive_file_size_limit};
 
 use crate::args::{Args, Command, GetArgs, SendArgs, with_suggestion};
 use crate::command::{
-    call, cluster, completion, demo, get, http_token, kv, ls, manual, node, recv, release, remote,
-    rsync, send, share, token, up, wal,
+    call, cluster, completion, demo, get, http_token, kv, ls, manual, node, recv, release, rsync,
+    send, share, token, up, wal,
 };
 use crate::context::CommandContext;
 use crate::exit::{Failure, FailureKind};
+pub use crate::host::run_on_host;
 use crate::output::{Output, log};
 use crate::plan::{FetchPlan, SendPlan};
 use crate::process::{huge_pages, orphans};
@@ -57,7 +59,7 @@ fn purge_delay_ms(command: &Command) -> u8 {
         Command::Rsync { .. } => 10,
         // Content can arrive through a tunnel. quinn copies each of its large datagrams, and would
         // fault on each page.
-        Command::Remote(_) | Command::Get(_) => 1,
+        Command::Get(_) => 1,
         // Without an address, it can have a ticket that leads to TCP.
         Command::Recv(recv) if recv.bind.is_none() => 1,
         _ if listens_on_tcp || transport == octopii::network::Transport::Tcp => 1,
@@ -65,11 +67,8 @@ fn purge_delay_ms(command: &Command) -> u8 {
     }
 }
 
-/// The allocator of glibc is slower, and keeps freed memory for each blocking thread separately.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-fn main() -> ExitCode {
+/// Does what the command line asks for.
+pub fn run_command() -> ExitCode {
     #[cfg(target_os = "linux")]
     if let Some(code) = kv::guard::run_if_requested() {
         return code;
@@ -78,6 +77,9 @@ fn main() -> ExitCode {
         return code;
     }
     let words = octopii_rsync::internal::words();
+    if words.is_none() && std::env::args_os().nth(1).is_some_and(|word| word == "remote") {
+        return run_on_host();
+    }
     let hidden = if words.is_some() { Ok(()) } else { ticket::hide() };
     huge_pages::disable();
     // Even the help can block on its output.
@@ -93,10 +95,7 @@ fn main() -> ExitCode {
     ) {
         process::allow_all_open_files();
     }
-    mimalloc::option_set(
-        mimalloc::sys::mi_option_purge_delay,
-        purge_delay_ms(&args.command).into(),
-    );
+    process::keep_freed_memory_for_ms(purge_delay_ms(&args.command));
     let (is_quiet, is_strict, is_verbose) = match &args.command {
         Command::Send(SendArgs { transfer, .. }) | Command::Get(GetArgs { transfer, .. }) => {
             (transfer.quiet, transfer.strict, transfer.verbose > 0)
@@ -109,11 +108,9 @@ fn main() -> ExitCode {
         _ if is_quiet => log::QUIET_FILTER,
         // The demo reports elections and dead nodes itself, as its steps.
         Command::Demo(_) => log::QUIET_FILTER,
-        Command::Send(_)
-        | Command::Get(_)
-        | Command::Ls(_)
-        | Command::Release(_)
-        | Command::Remote(_) => log::TRANSFER_FILTER,
+        Command::Send(_) | Command::Get(_) | Command::Ls(_) | Command::Release(_) => {
+            log::TRANSFER_FILTER
+        }
         _ => log::DEFAULT_FILTER,
     };
     let is_transfer = matches!(
@@ -171,23 +168,22 @@ fn end_on_signals(is_rsync: bool) -> Result<(), Failure> {
     /// The exit code of rsync after a signal.
     const RSYNC_INTERRUPTED: u8 = 20;
     let code = if is_rsync { RSYNC_INTERRUPTED } else { FailureKind::Stopped.exit_code() };
-    enforce_signals(code).map_err(|e| Failure::failed(format!("cannot listen for signals: {e}")))
+    process::end_on_signals(code)
 }
 
 fn run(output: Output, command: Command) -> Result<(), Failure> {
-    let runtime = OctopiiRuntime::try_new(threads(&command))
-        .map_err(|e| Failure::failed(format!("cannot start threads: {e}")))?;
-    let mut cx = CommandContext::new(runtime.clone(), output);
-    (cx.endpoint.tcp, cx.endpoint.transport) = command.network();
-    cx.links = command.link_policy();
     let asks_local_nodes = command.asks_local_nodes();
-    let outcome = runtime.block_on(async {
-        survive_file_size_limit()?;
-        let outcome = dispatch(&mut cx, command).await;
-        cx.close().await;
-        outcome
+    let outcome = process::with_runtime(threads(&command), |runtime| {
+        let mut cx = CommandContext::new(runtime.clone(), output);
+        (cx.endpoint.tcp, cx.endpoint.transport) = command.network();
+        cx.links = command.link_policy();
+        runtime.block_on(async {
+            survive_file_size_limit()?;
+            let outcome = dispatch(&mut cx, command).await;
+            cx.close().await;
+            outcome
+        })
     });
-    runtime.shutdown(std::time::Duration::from_secs(2));
     let outcome = outcome.map_err(|failure| match failure.kind() {
         FailureKind::Unreachable if asks_local_nodes => Failure::unreachable(format!(
             "{failure}; `octopii up` starts the local nodes, and --node selects other nodes"
@@ -222,9 +218,6 @@ fn dispatch(cx: &mut CommandContext, command: Command) -> LocalBoxFuture<'_, Res
         Command::Cluster(args) => Box::pin(cluster::run(cx, args)),
         Command::Token(args) => Box::pin(token::run(cx, args)),
         Command::HttpToken(args) => Box::pin(http_token::run(cx, args)),
-        Command::Remote(args) => {
-            Box::pin(remote::run(cx, args, |to, job| Box::pin(send::from::serve(to, job))))
-        }
         Command::Rsync { words } => Box::pin(rsync::run(cx, words)),
         Command::Wal(args) => Box::pin(async move { wal::run(&output, &args) }),
         Command::Completions { shell } => Box::pin(async move {

@@ -44,7 +44,7 @@ struct ReportQueue {
 ///
 /// The transfers get a runtime of their own. They block it while the user does not read their
 /// output, and the ssh connection must go on meanwhile.
-pub(crate) async fn serve(delegation: Delegation, job: DuplexStream) -> io::Result<()> {
+pub(super) async fn serve(delegation: Delegation, job: DuplexStream) -> io::Result<()> {
     IS_SOURCE_HOST.store(true, Ordering::Relaxed);
     let runtime = OctopiiRuntime::try_new(process::transfer_threads())?;
     let (done, ended) = oneshot::channel();
