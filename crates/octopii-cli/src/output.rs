@@ -130,6 +130,12 @@ impl Output {
         self.result(line, &if self.json { json!(value) } else { Value::Null });
     }
 
+    /// Like [`result`](Self::result), for a line that is escaped already. Builds only the form that
+    /// it prints, because a value of the store can be large.
+    pub(crate) fn escaped(self, line: impl FnOnce() -> String, value: impl FnOnce() -> Value) {
+        if self.json { self.result("", &value()) } else { self.print(line()) }
+    }
+
     fn rendered(self, line: impl Display, value: &Value) -> String {
         if self.json { escape_json(&value.to_string()) } else { escape_lines(&line.to_string()) }
     }

@@ -6,29 +6,38 @@ use std::path::Path;
 /// Formats a path or another name for a terminal, like [`display_text`]. It also doubles
 /// backslashes, so different names look different.
 pub fn display_path(path: &Path) -> String {
-    path.as_os_str()
-        .as_bytes()
-        .split(|byte| *byte == b'\\')
-        .map(display_text)
-        .collect::<Vec<_>>()
-        .join(r"\\")
+    escape(path.as_os_str().as_bytes(), r"\\")
 }
 
 /// Formats text as one line for a terminal. Escapes control characters, characters that change the
 /// direction of text, and invalid UTF-8. Text that is already escaped stays unchanged.
 pub fn display_text(text: impl AsRef<[u8]>) -> String {
-    let mut out = String::new();
-    for chunk in text.as_ref().utf8_chunks() {
+    escape(text.as_ref(), r"\")
+}
+
+/// Writes each backslash of `text` as `backslash`.
+fn escape(text: &[u8], backslash: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for chunk in text.utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
-                '\0' => out.push_str(r"\x00"),
+                '\\' => out.push_str(backslash),
+                ' '..='~' => out.push(c),
+                '\0' => push_byte(0, &mut out),
                 _ if c.is_control() || is_reordering(c) => out.extend(c.escape_default()),
                 _ => out.push(c),
             }
         }
-        out.extend(chunk.invalid().escape_ascii().map(char::from));
+        chunk.invalid().iter().for_each(|byte| push_byte(*byte, &mut out));
     }
     out
+}
+
+fn push_byte(byte: u8, out: &mut String) {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    out.push_str(r"\x");
+    out.push(DIGITS[usize::from(byte >> 4)].into());
+    out.push(DIGITS[usize::from(byte & 15)].into());
 }
 
 /// Returns whether the character is a bidirectional override or isolate, or a line break that

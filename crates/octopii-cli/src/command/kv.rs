@@ -88,9 +88,16 @@ pub(crate) async fn run(cx: &mut CommandContext, args: Targeted<KvCommand>) -> R
             {
                 let revision = list.revision();
                 let key = &entry.key;
-                let object =
-                    if keys { print::key(revision, key) } else { print::entry(revision, &entry) };
-                output.result(print::line(key, (!keys).then_some(&entry.value)), &object);
+                output.escaped(
+                    || print::line(key, (!keys).then_some(&entry.value)),
+                    || {
+                        if keys {
+                            print::key(revision, key)
+                        } else {
+                            print::entry(revision, &entry)
+                        }
+                    },
+                );
             }
         }
         KvCommand::Watch { prefix, exact, from, count, mut command } => {

@@ -44,9 +44,12 @@ pub(super) fn change(output: Output, KvChange { revision, events }: &KvChange) {
     for event in events {
         let verb = if event.value.is_some() { "put" } else { "del" };
         let value = event.value.as_deref();
-        let mut object = object(*revision, &event.key, "value", value);
-        object["event"] = json!(verb);
-        output.result(format_args!("{revision} {verb} {}", line(&event.key, value)), &object);
+        let to_json = || {
+            let mut object = object(*revision, &event.key, "value", value);
+            object["event"] = json!(verb);
+            object
+        };
+        output.escaped(|| format!("{revision} {verb} {}", line(&event.key, value)), to_json);
     }
 }
 
