@@ -60,9 +60,7 @@ fn serve(unlink: Option<&Path>) -> Result<(), Failure> {
     huge_pages::disable();
     process::end_on_signals(FailureKind::Stopped.exit_code())?;
     process::raise_open_file_limit();
-    // Content can arrive through a tunnel. quinn copies each of its large datagrams, and would fault
-    // on each page.
-    process::keep_freed_memory_for_ms(1);
+    process::keep_freed_memory_for_ms(process::REUSE_MS);
 
     orphans::reap_during(|| {
         process::with_runtime(process::transfer_threads(), |runtime| {

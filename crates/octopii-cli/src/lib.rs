@@ -48,25 +48,6 @@ fn threads(command: &Command) -> usize {
     if matches!(command, Command::Node(_)) { 1 } else { process::transfer_threads() }
 }
 
-/// Returns how long freed memory stays with the process. With the default of a second, a receiver
-/// needs twice as much.
-fn purge_delay_ms(command: &Command) -> u8 {
-    let (listens_on_tcp, transport) = command.network();
-    match command {
-        Command::Node(_) => 1,
-        // A local copy is bound by the processor, and new pages for each pack would take a fifth of
-        // its time.
-        Command::Rsync { .. } => 10,
-        // Content can arrive through a tunnel. quinn copies each of its large datagrams, and would
-        // fault on each page.
-        Command::Get(_) => 1,
-        // Without an address, it can have a ticket that leads to TCP.
-        Command::Recv(recv) if recv.bind.is_none() => 1,
-        _ if listens_on_tcp || transport == octopii::network::Transport::Tcp => 1,
-        _ => 0,
-    }
-}
-
 /// Does what the command line asks for.
 pub fn run_command() -> ExitCode {
     #[cfg(target_os = "linux")]
@@ -95,7 +76,10 @@ pub fn run_command() -> ExitCode {
     ) {
         process::allow_all_open_files();
     }
-    process::keep_freed_memory_for_ms(purge_delay_ms(&args.command));
+    // A local copy is bound by the processor, and new pages for each pack would take a fifth of its
+    // time.
+    let is_rsync = matches!(args.command, Command::Rsync { .. });
+    process::keep_freed_memory_for_ms(if is_rsync { 10 } else { process::REUSE_MS });
     let (is_quiet, is_strict, is_verbose) = match &args.command {
         Command::Send(SendArgs { transfer, .. }) | Command::Get(GetArgs { transfer, .. }) => {
             (transfer.quiet, transfer.strict, transfer.verbose > 0)

@@ -16,6 +16,10 @@ use crate::exit::Failure;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// Time for which freed memory usually stays with the process. Without one, each buffer of a transfer
+/// would fault on each page. With mimalloc's default of a second, a receiver needs twice as much.
+pub(crate) const REUSE_MS: u8 = 1;
+
 /// Sets how long freed memory stays with the process.
 pub(crate) fn keep_freed_memory_for_ms(time: u8) {
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, time.into());
