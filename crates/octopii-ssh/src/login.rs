@@ -24,6 +24,7 @@ use rustix::io::Errno;
 use tokio::io::BufReader;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use self::backoff::LoginBackoff;
 use self::bootstrap::{LaunchMethod, ScriptStep, ScriptStreams};
@@ -137,6 +138,8 @@ pub(super) struct LoginManager {
     /// Held by a login that is repeated because too many had questions at once.
     repeated_question: Mutex<()>,
     installer: Installer,
+    /// The first host, and its settings for the first login. ssh reads them while the node starts.
+    first_settings: Mutex<Option<(String, AbortOnDropHandle<SshHostConfig>)>>,
     /// Number of requests so far.
     requests: AtomicU64,
 }
@@ -184,8 +187,14 @@ impl LoginManager {
             connect_timeout: hosts.timeout.for_ssh(),
         };
         let takes_turns = hosts.paths.len() > 1 && is_openssh(&options.line) && has_terminal();
+        let program = hosts.machine.login_program(options.clone());
+        let first_settings = hosts.paths.first().map(HostPath::login).map(|login| {
+            let reading = read_settings(Arc::clone(&program), executor.clone(), login.clone());
+            (login, AbortOnDropHandle::new(executor.spawn(reading)))
+        });
         Self {
-            program: hosts.machine.login_program(options.clone()),
+            program,
+            first_settings: Mutex::new(first_settings),
             options,
             transport: hosts.transport,
             launch: hosts.launch.clone(),
@@ -345,10 +354,14 @@ impl LoginManager {
     }
 
     async fn settings(&self, login: &str) -> SshHostConfig {
-        let program = Arc::clone(&self.program);
-        let login = login.to_owned();
-        let reading = self.executor.blocking(move || program.settings(&login));
-        timeout(ANSWER_TIMEOUT, reading).await.ok().flatten().unwrap_or_default()
+        let begun = self.first_settings.lock().await.take_if(|(first, _)| first == login);
+        match begun {
+            Some((_, reading)) => reading.await.unwrap_or_default(),
+            None => {
+                read_settings(Arc::clone(&self.program), self.executor.clone(), login.to_owned())
+                    .await
+            }
+        }
     }
 
     /// Ends a login whose streams the caller has closed, and explains why no remote side runs.
@@ -567,6 +580,15 @@ impl FailedStart {
             Self::Other(error) => error,
         }
     }
+}
+
+async fn read_settings(
+    program: Arc<dyn LoginProgram>,
+    executor: Executor,
+    login: String,
+) -> SshHostConfig {
+    let reading = executor.blocking(move || program.settings(&login));
+    timeout(ANSWER_TIMEOUT, reading).await.ok().flatten().unwrap_or_default()
 }
 
 fn explain_start(error: &io::Error) -> Error {

@@ -91,12 +91,12 @@ impl Session {
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
             let at_once = hosts.hosts_at_once()?;
+            let logins = LoginManager::new(hosts, Arc::clone(&events));
             let authority = SessionAuthority::generate()?;
             let client = node_id("client", rustix::system::uname().nodename().to_bytes());
             let identity = authority.issue(client)?;
             let requests = hosts.requests(&authority, client)?;
 
-            let logins = LoginManager::new(hosts, Arc::clone(&events));
             let setup = SessionSetup {
                 identity,
                 port: 0,

@@ -18,6 +18,9 @@ pub(crate) fn parse_or_exit() -> Args {
         std::env::args_os().any(|arg| arg.as_encoded_bytes().starts_with(b"--identity"));
     let is_identity_empty = std::env::var_os("OCTOPII_IDENTITY").is_some_and(|it| it.is_empty());
     let explain = |error: clap::Error| {
+        if error.kind() == ErrorKind::DisplayVersion {
+            error.exit();
+        }
         let is_blamed = error
             .get(ContextKind::InvalidArg)
             .is_some_and(|arg| arg.to_string().starts_with("--identity"));
