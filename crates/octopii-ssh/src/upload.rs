@@ -23,8 +23,8 @@ use self::c_library::{CLibrary, GlibcVersion, OF_PACKAGES, needed_glibc};
 use self::cross_arch::{CrossArchProgram, Processor, ProgramLookupError};
 use self::libraries::loaded_libraries;
 
-/// Level of gzip. Higher ones save few bytes, and take more time than those bytes on most links.
-const LEVEL: u32 = 2;
+/// Level of gzip. Higher ones save less than 1 %, and take more time than that on most links.
+const LEVEL: u32 = 5;
 
 /// Maximum number of threads that compress.
 const MAX_THREADS: usize = 8;

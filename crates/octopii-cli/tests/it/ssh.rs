@@ -15,6 +15,8 @@ mod dropped_logins;
 mod edits;
 mod foreign_links;
 mod from;
+#[cfg(target_os = "linux")]
+mod host_program;
 mod inplace;
 mod landing;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]

@@ -459,6 +459,17 @@ mod tests {
     }
 
     #[test]
+    fn only_a_program_that_lists_its_ciphers_is_known_to_encrypt() {
+        for (printed, encrypts) in [
+            ("hostname web1\nciphers aes128-ctr\n", true),
+            ("ciphers aes128-ctr\nnoneswitch yes\n", false),
+            ("usage: ssh host command\n", false),
+        ] {
+            assert_eq!(SshHostConfig::parse(printed).encrypts, encrypts, "{printed}");
+        }
+    }
+
+    #[test]
     fn only_a_known_configuration_without_a_proxy_is_direct() {
         for (printed, is_direct) in [
             ("user ann\nhostname web1\nproxyusefdpass no\n", true),

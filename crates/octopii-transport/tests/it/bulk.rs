@@ -1,6 +1,7 @@
 //! A stream continues on a bulk connection, and loses no byte if that fails.
 
 mod middlebox;
+mod plain_frames;
 
 use std::net::SocketAddr;
 use std::sync::LazyLock;
