@@ -20,11 +20,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::link_targets::LinkTargets;
 
 /// A transfer starts when nothing has changed for this time.
-const QUIET: Duration = Duration::from_millis(60);
+const QUIET: Duration = Duration::from_millis(200);
 /// A transfer starts after this time even if changes continue.
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
-/// Time between two checks for events of the system. Several of them must fit into [`QUIET`].
-const BETWEEN_READS: Duration = Duration::from_millis(20);
+/// Time between two checks for events of the system.
+const BETWEEN_READS: Duration = Duration::from_millis(100);
 /// Longest time between two checks of the path and of the mounts.
 const BETWEEN_CHECKS: Duration = Duration::from_secs(1);
 /// Pauses between attempts to watch a missing directory.
