@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 use super::memory::MemoryReader;
 use super::records::RecordCipher;
-use crate::socket::pipe::plain::PlainWriter;
+use crate::socket::pipe::plain::{PlainReader, PlainWriter};
 use crate::socket::read_buffers::ReadBuffers;
 
 /// Bytes per read from TCP. They are still in the processor's cache when the application copies
@@ -42,7 +42,7 @@ pub(super) struct TcpWriter {
 pub(super) enum BulkReader {
     Tcp(Box<TcpReader>),
     Memory(MemoryReader),
-    Pipe(mpsc::Receiver<Bytes>),
+    Pipe(PlainReader),
 }
 
 #[derive(Debug)]
@@ -135,7 +135,7 @@ impl BulkReader {
         match self {
             Self::Tcp(tcp) => tcp.read().await,
             Self::Memory(memory) => Ok(memory.read().await),
-            Self::Pipe(plain) => Ok(plain.recv().await),
+            Self::Pipe(plain) => Ok(plain.read().await),
         }
     }
 }

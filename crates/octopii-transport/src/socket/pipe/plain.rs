@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::frame::encode_parts;
 use super::{BUFFER, FrameKind, Pipe};
@@ -17,16 +17,30 @@ use super::{BUFFER, FrameKind, Pipe};
 /// Maximum number of bytes of content in a frame.
 const MAX_CONTENT: usize = 60 << 10;
 
-/// Maximum number of frames that wait for the reader of one connection. That is about three times
+/// Maximum memory of the frames that wait for the reader of one connection, in bytes. That is twice
 /// the window of its sender.
-const MAX_WAITING: usize = 256;
+const MAX_WAITING: usize = 8 << 20;
+
+/// Memory of a waiting frame besides its content, in bytes.
+const FRAME_COST: usize = 64;
 
 /// Tells the connections of a pipe apart.
 pub(crate) type PlainId = [u8; 8];
 
 /// The connections that this side of a pipe reads.
 #[derive(Debug, Default)]
-pub(super) struct PlainQueues(Mutex<BTreeMap<PlainId, mpsc::Sender<Bytes>>>);
+pub(super) struct PlainQueues(Mutex<BTreeMap<PlainId, PlainQueue>>);
+
+#[derive(Debug)]
+struct PlainQueue {
+    frames: mpsc::UnboundedSender<(Bytes, OwnedSemaphorePermit)>,
+    /// The rest of [`MAX_WAITING`].
+    room: Arc<Semaphore>,
+}
+
+/// The receiving end of a connection.
+#[derive(Debug)]
+pub(crate) struct PlainReader(mpsc::UnboundedReceiver<(Bytes, OwnedSemaphorePermit)>);
 
 /// The sending end of a connection.
 #[derive(Debug)]
@@ -41,12 +55,31 @@ pub(crate) struct PlainWriter {
 
 impl Pipe {
     /// Returns the content of the connection `id`, from now on.
-    pub(crate) fn read_plain(&self, id: PlainId) -> mpsc::Receiver<Bytes> {
-        let (queue, content) = mpsc::channel(MAX_WAITING);
+    pub(crate) fn read_plain(&self, id: PlainId) -> PlainReader {
+        let (frames, reader) = mpsc::unbounded_channel();
         let mut queues = self.plain.0.lock();
-        queues.retain(|_, earlier| !earlier.is_closed());
-        queues.insert(id, queue);
-        content
+        queues.retain(|_, earlier| !earlier.frames.is_closed());
+        queues.insert(id, PlainQueue { frames, room: Arc::new(Semaphore::new(MAX_WAITING)) });
+        PlainReader(reader)
+    }
+}
+
+impl PlainReader {
+    /// Returns at least one byte, or `None` at the end. Cancel-safe.
+    pub(crate) async fn read(&mut self) -> Option<Bytes> {
+        self.0.recv().await.map(|(content, _room)| content)
+    }
+}
+
+impl PlainQueue {
+    /// Returns whether the queue has taken the `content`.
+    fn offer(&self, content: Bytes) -> bool {
+        let cost = (content.len() + FRAME_COST) as u32;
+        let Ok(room) = Arc::clone(&self.room).try_acquire_many_owned(cost) else { return false };
+        // A short frame must not keep the whole buffer of its read alive.
+        let content =
+            if content.len() < MAX_CONTENT { Bytes::copy_from_slice(&content) } else { content };
+        self.frames.send((content, room)).is_ok()
     }
 }
 
@@ -59,7 +92,7 @@ impl PlainQueues {
         let mut id = PlainId::default();
         body.try_copy_to_slice(&mut id)?;
         let mut queues = self.0.lock();
-        if body.is_empty() || queues.get(&id).is_some_and(|queue| queue.try_send(body).is_err()) {
+        if body.is_empty() || queues.get(&id).is_some_and(|queue| !queue.offer(body)) {
             queues.remove(&id);
         }
         Ok(())
@@ -136,18 +169,19 @@ mod tests {
         let pipe = Pipe::default();
         let mut flooded = pipe.read_plain(ID);
         let mut other = pipe.read_plain([8; 8]);
-        for _ in 0..=MAX_WAITING {
-            pipe.plain.deliver(frame(ID, b"early")).unwrap();
+        let early = [1; 1024 - FRAME_COST];
+        let fitting = MAX_WAITING / 1024;
+        for _ in 0..=fitting {
+            pipe.plain.deliver(frame(ID, &early)).unwrap();
         }
         // With room again, a later frame would follow a gap.
-        flooded.try_recv().unwrap();
+        flooded.read().now_or_never().unwrap();
         pipe.plain.deliver(frame(ID, b"late")).unwrap();
         pipe.plain.deliver(frame([8; 8], b"other")).unwrap();
 
-        let rest: Vec<_> = std::iter::from_fn(|| flooded.try_recv().ok()).collect();
-        assert_eq!(rest, vec![&b"early"[..]; MAX_WAITING - 1]);
-        assert!(flooded.is_closed());
-        assert_eq!(other.try_recv().unwrap(), &b"other"[..]);
+        let rest: Vec<_> = std::iter::from_fn(|| flooded.read().now_or_never().unwrap()).collect();
+        assert!(rest == vec![&early[..]; fitting - 1]);
+        assert_eq!(other.read().now_or_never().unwrap().unwrap(), &b"other"[..]);
         pipe.plain.deliver(Bytes::from_static(b"no id")).unwrap_err();
     }
 
