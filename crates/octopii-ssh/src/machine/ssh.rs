@@ -169,7 +169,11 @@ impl LoginProgram for SshCommand {
         }
         let mut ssh = self.command(false);
         let printed = ssh.args(["-G", login]).stdin(Stdio::null()).output().ok()?.stdout;
-        Some(SshHostConfig::parse(&String::from_utf8_lossy(&printed)))
+        let mut settings = SshHostConfig::parse(&String::from_utf8_lossy(&printed));
+        // Older versions of HPN-SSH do not print this option. It works only on the command line.
+        let line = self.options.line.to_string_lossy().to_lowercase();
+        settings.encrypts &= !line.contains("noneswitch");
+        Some(settings)
     }
 }
 
