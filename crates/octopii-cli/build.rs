@@ -1,10 +1,17 @@
 //! Sets `OCTOPII_VERSION`: the version of the package, with its commit if the source is a git
-//! checkout.
+//! checkout. Sets `OCTOPII_SOURCES`, by which the command recognizes its own `octopii-host`.
 
+#![expect(clippy::disallowed_methods, reason = "a build reads its sources from the real disk")]
+
+use std::hash::{DefaultHasher, Hasher};
+use std::io;
 use std::path::Path;
 use std::process::Command;
 
-fn main() {
+const HOST_CRATES: [&str; 10] =
+    ["cli", "copy", "files", "rpc", "rsync", "sha256", "ssh", "transfer", "transport", "vfs"];
+
+fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
     // `dist/build` names the last commit that changed the code, so that other commits need no new
     // build.
@@ -13,6 +20,37 @@ fn main() {
         std::env::var("OCTOPII_COMMIT").ok().filter(|commit| !commit.is_empty()).or_else(commit);
     let commit = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
     println!("cargo::rustc-env=OCTOPII_VERSION={}{commit}", env!("CARGO_PKG_VERSION"));
+    println!("cargo::rustc-env=OCTOPII_SOURCES={:016x}", hash_sources()?);
+    Ok(())
+}
+
+/// Returns a hash of the code that a host runs. After an edit, `cargo run` builds only the command,
+/// and leaves an outdated `octopii-host` beside it.
+fn hash_sources() -> io::Result<u64> {
+    let mut hasher = DefaultHasher::new();
+    for name in HOST_CRATES {
+        let dir = format!("../octopii-{name}/src");
+        // A published package has no such neighbours, and its version identifies its code.
+        if Path::new(&dir).exists() {
+            println!("cargo::rerun-if-changed={dir}");
+            hash_tree(dir.as_ref(), &mut hasher)?;
+        }
+    }
+    Ok(hasher.finish())
+}
+
+fn hash_tree(dir: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
+    let mut paths: Vec<_> =
+        dir.read_dir()?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
+    paths.sort();
+    for path in paths {
+        if path.is_dir() {
+            hash_tree(&path, hasher)?;
+        } else if path.is_file() {
+            hasher.write(&std::fs::read(path)?);
+        }
+    }
+    Ok(())
 }
 
 fn commit() -> Option<String> {

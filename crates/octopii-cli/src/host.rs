@@ -25,7 +25,13 @@ use crate::process::{self, huge_pages, orphans};
 
 /// Lets a command recognize the file of this program without running it. The part before the
 /// version must never change.
-static BUILD_MARK: &str = concat!("\0octopii-program-version=", env!("OCTOPII_VERSION"), "\0");
+static BUILD_MARK: &str = concat!(
+    "\0octopii-program-version=",
+    env!("CARGO_PKG_VERSION"),
+    " ",
+    env!("OCTOPII_SOURCES"),
+    "\0"
+);
 
 /// Does what the arguments of `octopii remote` ask for.
 pub fn run_on_host() -> ExitCode {

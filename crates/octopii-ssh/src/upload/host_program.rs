@@ -38,7 +38,7 @@ pub(super) fn has_other_owner(path: &Path) -> io::Result<bool> {
     Ok(!trusted.contains(&fs::symlink_metadata(path)?.uid()))
 }
 
-/// Returns the text that `--version` prints after the name: the version, and perhaps a commit.
+/// Returns the version of a program, and after a space the hash of its sources.
 pub(super) fn build_of(program: &[u8]) -> Option<&str> {
     // Each program has the mark only once, so the label must not be a constant here.
     let label = format!("\0octopii-program-{}=", std::hint::black_box("version"));

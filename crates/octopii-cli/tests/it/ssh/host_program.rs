@@ -48,16 +48,15 @@ fn command_uploads_itself_unless_its_neighbour_fits() {
         upload["bytes"].as_u64().unwrap()
     };
 
-    let version = succeeded(&scene.home.program(command, &["--version"]).output().unwrap());
-    let build = version.trim().strip_prefix("octopii ").unwrap();
+    let build = concat!(env!("CARGO_PKG_VERSION"), " ", env!("OCTOPII_SOURCES"));
     let program = fs::read("/bin/true").unwrap();
     let mark = |build: &str| format!("\0octopii-program-version={build}\0").into_bytes();
     let fitting = [&program[..], &mark(build)].concat();
     assert_eq!(uploaded_size(&fitting), fitting.len() as u64);
 
-    let of_other_commit = [program.clone(), mark(&format!("{build} (0000000)"))].concat();
+    let of_other_sources = [program.clone(), mark(&format!("{build}0"))].concat();
     let truncated = [&program[..1000], &mark(build)].concat();
-    for unfit in [of_other_commit, truncated] {
+    for unfit in [of_other_sources, truncated] {
         assert_eq!(uploaded_size(&unfit), scene.program.size());
     }
 
