@@ -117,9 +117,13 @@ pub(crate) fn require(addresses: &[Address], identity: Option<&Path>) -> Result<
     )))
 }
 
-/// Returns an id for a client. It is far above the usual ids of nodes.
+/// The ids of commands are far above the usual ids of nodes. They fit into 53 bits, because many
+/// readers of JSON round larger numbers.
+const GENERATED: NodeId = 1 << 52;
+
+/// Returns an id for a client.
 fn client_id() -> NodeId {
-    (1 << 62) | u64::from(std::process::id())
+    GENERATED | u64::from(std::process::id())
 }
 
 /// Returns the id of a receiver, which depends only on its address. A restarted receiver can
@@ -132,7 +136,7 @@ pub(crate) fn listener_id(bind: SocketAddr) -> Option<NodeId> {
         IpAddr::V6(_) => 1,
     };
     (bind.port() != 0)
-        .then_some((1 << 62) | (1 << 48) | (u64::from(ip) << 16) | u64::from(bind.port()))
+        .then_some(GENERATED | (1 << 48) | (u64::from(ip) << 16) | u64::from(bind.port()))
 }
 
 /// Returns the id of a node that fetches `content` from a peer to `destination`. It stays the same
@@ -142,7 +146,7 @@ pub(crate) fn fetcher_id(peers: &[Address], content: &str, destination: &Path) -
     let mut hasher = DefaultHasher::new();
     (peers.iter().map(Address::to_string).collect::<Vec<_>>(), content).hash(&mut hasher);
     std::path::absolute(destination).unwrap_or_else(|_| destination.to_owned()).hash(&mut hasher);
-    (1 << 62) | (1 << 49) | (hasher.finish() >> 16)
+    GENERATED | (1 << 49) | (hasher.finish() >> 16)
 }
 
 /// Checks that `octopii recv` or `share` can listen on the address. Otherwise, the error contains a

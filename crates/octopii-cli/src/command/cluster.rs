@@ -201,8 +201,8 @@ fn replace_authority(output: Output, authority: &Path, out: &Path) -> Result<(),
     Ok(())
 }
 
-/// Id of the first operator. It is above the usual ids of nodes and below the ids of local
-/// commands.
+/// Id of the first operator. Runbooks revoke it by this number. As a power of two, it is exact as a
+/// double too.
 const OPERATOR: NodeId = 1 << 61;
 
 /// What `cluster revoke` names.

@@ -11,7 +11,7 @@ use crate::support::Cluster;
 pub(crate) async fn cluster() -> Cluster {
     let mut router = Router::new();
     router.register("who", async |context: Context, (): ()| {
-        Ok((context.peer.role.to_string(), context.peer.node_id > 1 << 62))
+        Ok((context.peer.role.to_string(), context.peer.node_id >> 52 == 1))
     });
     router.register("next", async |_: Context, n: u64| {
         if n == 13 {

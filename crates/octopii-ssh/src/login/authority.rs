@@ -83,8 +83,8 @@ impl SessionPlan {
 }
 
 /// Returns an id that is the same when the command is repeated, so that interrupted transfers
-/// resume.
+/// resume. It fits into 53 bits, for readers of JSON.
 pub(crate) fn node_id(role: &str, name: &[u8]) -> NodeId {
     let digest = sha256(&[role.as_bytes(), name].concat());
-    NodeId::from_le_bytes(*digest.first_chunk().expect("8 of 32 bytes")) >> 2
+    NodeId::from_le_bytes(*digest.first_chunk().expect("8 of 32 bytes")) >> 11
 }

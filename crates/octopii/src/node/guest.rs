@@ -33,10 +33,10 @@ pub struct Guest {
 
 impl OctopiiNode {
     /// Returns a guest at `addr` with the role `client` or `operator`. Its node id contains the
-    /// lower 48 bits of `id`, and is far above the usual ids of nodes.
+    /// lower 48 bits of `id`, is far above the usual ids of nodes, and fits into 53 bits.
     #[doc(hidden)]
     pub fn guest(&self, id: u64, is_operator: bool, addr: SocketAddr) -> Guest {
-        let node_id: NodeId = (1 << 62) | (1 << 50) | (id & ((1 << 48) - 1));
+        let node_id: NodeId = (1 << 52) | (1 << 50) | (id & ((1 << 48) - 1));
         let role = if is_operator { PeerRole::Operator } else { PeerRole::Client };
         Guest {
             node: self.clone(),

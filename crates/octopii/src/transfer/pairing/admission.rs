@@ -31,10 +31,10 @@ pub(super) enum PairingSide {
 }
 
 /// Derives a node id from a public key. It stays the same for each ticket, so that interrupted
-/// transfers resume with a new ticket.
+/// transfers resume with a new ticket. It fits into 53 bits, for readers of JSON.
 pub(super) fn node_id(public_key: &[u8; 32], side: PairingSide) -> NodeId {
     let id = NodeId::from_le_bytes(*public_key.first_chunk().expect("8 of 32 bytes"));
-    (id >> 1) & !1 | side as NodeId
+    (id >> 11) & !1 | side as NodeId
 }
 
 impl TicketAuthority {
