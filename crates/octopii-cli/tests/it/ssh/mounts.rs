@@ -1,4 +1,4 @@
-//! Watches of a directory in which disks come and go.
+//! Watches of a directory in which disks come and go, and releases on an overlay.
 
 use super::*;
 
@@ -52,4 +52,25 @@ fn a_watch_follows_mounts_and_keeps_the_files_of_a_missing_disk() {
         let isolated = ["--mount", "--pid", "--fork", "--mount-proc", "sh", "-exc", SCRIPT, "sh"];
         succeeded(&scene.home.program("unshare", &isolated).arg(direction).output().unwrap());
     }
+}
+
+#[test]
+#[ignore = "needs namespaces: just system-tests"]
+fn version_from_the_image_of_a_container_is_removed() {
+    const SCRIPT: &str = r#"
+        export PATH="$PWD/bin:$PATH" OCTOPII_SSH='sh login'
+        publish() { echo "$1" >site/index.html; octopii send --release --keep 1 site "web1:$2/app"; }
+        mkdir disk; mount -t tmpfs disk disk; mkdir disk/image disk/upper disk/work container
+        publish first "$PWD/disk/image"
+        first=$(ls disk/image/app/versions)
+
+        layers=lowerdir=disk/image,upperdir=disk/upper,workdir=disk/work
+        mount -t overlay -o $layers,redirect_dir=off none container
+        for text in second third fourth; do publish $text "$PWD/container"; done
+        grep fourth container/app/current/index.html
+        test ! -e container/app/versions/$first
+    "#;
+    let scene = Scene::new(&["web1"]);
+    let isolated = ["--mount", "sh", "-exc", SCRIPT];
+    succeeded(&scene.home.program("unshare", &isolated).output().unwrap());
 }

@@ -9,7 +9,7 @@ use octopii_vfs::{Attributes, EntryKind, Names};
 
 use super::error::{ReleaseDiskError, failed};
 use super::repository::{
-    FILES, INCOMING, VERSIONS, VersionRepository, installed, unfinished, unless,
+    FILES, INCOMING, MANIFEST, VERSIONS, VersionRepository, installed, unfinished, unless,
 };
 use super::times::LATEST_TIME;
 use crate::clock::now;
@@ -66,22 +66,34 @@ impl VersionRepository {
         outcome.and(tidied)
     }
 
-    /// Removes a version. A crash leaves it whole, or without its name.
+    /// Removes a version. A crash leaves it whole, without its name, or without its manifest.
     pub fn remove(&self, version: u64) -> Result<(), ReleaseDiskError> {
-        let place = self.free_name_for_removal(version);
         self.forget(version);
         let latest = self.latest_time_of(version);
         let remembered = self.remember_time(latest);
 
-        self.dir
-            .rename(&installed(version), &place, false)
-            .and_then(|()| self.dir.sync_dir(Path::new(VERSIONS)))
-            .map_err(failed(&self.path.join(installed(version))))?;
+        let place = self.withdraw(version).map_err(failed(&self.path.join(installed(version))))?;
         let removed = self.remove_tree(&place);
 
         // A full disk has room for the time only now.
         let remembered = remembered.or_else(|_| self.remember_time(latest));
         removed.and(remembered)
+    }
+
+    /// Makes sure that nobody takes a version for whole any more, and returns where it is now.
+    fn withdraw(&self, version: u64) -> io::Result<PathBuf> {
+        let named = installed(version);
+        let place = self.free_name_for_removal(version);
+        match self.dir.rename(&named, &place, false) {
+            // overlayfs cannot rename a directory of a container's image.
+            Err(e) if e.kind() == io::ErrorKind::CrossesDevices => {
+                unless(io::ErrorKind::NotFound, self.dir.remove_file(&named.join(MANIFEST)))?;
+                self.dir.sync_dir(&named).map(|()| named)
+            }
+            renamed => {
+                renamed.and_then(|()| self.dir.sync_dir(Path::new(VERSIONS))).map(|()| place)
+            }
+        }
     }
 
     /// The rest of an earlier copy of this version can have files of another user, so its name can

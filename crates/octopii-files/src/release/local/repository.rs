@@ -1,7 +1,8 @@
 //! A directory with the versions of one release: `versions/41/manifest` and `versions/41/files`.
 //!
-//! A name in `versions` appears only for a verified and durable version. Everything unfinished is
-//! in `incoming`, under the digest of its content, so that a later attempt continues there. All
+//! A name in `versions` appears only for a verified and durable version. Only an interrupted removal
+//! on overlayfs leaves it without a manifest. Everything unfinished is in `incoming`,
+//! under the digest of its content, so that a later attempt continues there. All
 //! methods block.
 
 use std::collections::{BTreeMap, BTreeSet};
