@@ -25,6 +25,8 @@ class Chromium:
         options = ["--headless", "--remote-debugging-pipe", f"--user-data-dir={profile}", "--no-first-run", "--hide-scrollbars"]
         options += ["--disable-background-networking", "--disable-component-update", "--no-proxy-server", "--disable-gpu"]
         options += ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+        # The certificate of a test has signed itself.
+        options += ["--ignore-certificate-errors"]
         # Chromium does not start as root with its sandbox.
         options += ["--no-sandbox"] if os.getuid() == 0 else []
         quiet = subprocess.DEVNULL

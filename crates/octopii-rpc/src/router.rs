@@ -63,6 +63,8 @@ pub(crate) struct RegisteredMethod {
     pub(crate) shape: Shape,
     /// Whether only the deadline of the caller limits a call.
     pub(crate) is_long: bool,
+    /// Whether a call waits for a change, so that its duration is no latency.
+    pub(crate) is_long_poll: bool,
     pub(crate) handler: Handler,
     /// Computing time of the handler. Calls with a long one start in tasks of their own, so that
     /// they do not delay others.
@@ -281,6 +283,7 @@ impl Router {
             probes: TypeProbes::default(),
             bodies: None,
             is_long: false,
+            is_long_poll: false,
         };
         self.methods.entry(name).insert_entry(method).into_mut()
     }

@@ -68,6 +68,15 @@ impl Router {
         self
     }
 
+    /// Keeps a method that waits for a change out of the latency of calls.
+    #[doc(hidden)]
+    pub fn mark_long_poll(&mut self, method: &str) -> &mut Self {
+        if let Some(method) = self.methods.get_mut(method) {
+            method.is_long_poll = true;
+        }
+        self
+    }
+
     /// For `service!`. With types that it can both write and read, a method can tell whether
     /// another version loses a field.
     #[doc(hidden)]

@@ -35,7 +35,8 @@ pub struct ServerStats {
     /// The calls in progress that have a stream.
     pub streams: usize,
     /// Time from the admission of a unary call until its response is written. Beyond 1,000 calls
-    /// per second, the server measures a sample of them.
+    /// per second, the server measures a sample of them. The long polls of watches and followers do
+    /// not count.
     pub latency: Histogram,
 }
 
@@ -457,6 +458,10 @@ impl UsageTable {
 }
 
 impl CallPermit {
+    pub(crate) fn skip_timing(&mut self) {
+        self.sample = None;
+    }
+
     /// Counts the call as failed.
     pub(crate) fn fail(&mut self) {
         self.has_failed = true;

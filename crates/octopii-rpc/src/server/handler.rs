@@ -53,11 +53,14 @@ pub(super) fn begin<'a>(
     let admission = &shared.admission;
     let peer = connection.peer().node_id;
     let class = shared.router.class_of(&head.method);
-    let permit = if head.shape == Shape::Unary {
+    let mut permit = if head.shape == Shape::Unary {
         admission.begin(peer, class)
     } else {
         admission.begin_stream(peer, class)
     }?;
+    if method.is_long_poll {
+        permit.skip_timing();
+    }
     let options = &shared.options;
     let longest =
         if head.shape == Shape::Unary { options.max_deadline } else { options.max_stream_deadline };

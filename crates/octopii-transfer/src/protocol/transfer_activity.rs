@@ -86,6 +86,11 @@ impl TransferActivity {
         self.advance();
     }
 
+    /// Returns the bytes of content that this side has read from the network.
+    pub(crate) fn arrived(&self) -> u64 {
+        self.arrived.load(Ordering::Relaxed)
+    }
+
     /// Waits for a `message` whose header has arrived, unless its sender only trickles.
     pub(crate) async fn unless_trickling<T>(
         &self,

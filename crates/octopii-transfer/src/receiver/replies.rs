@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::protocol::relay::SupplierChangeRequest;
+use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, MAX_REPAIRS, RepairSpan};
 use crate::receiver::admission::ReceiveSession;
 use crate::receiver::pipe::Pipe;
@@ -49,6 +50,7 @@ pub(crate) fn respond(
     acceptance: Vec<u8>,
     session: &ReceiveSession,
     older: Option<OlderVersion>,
+    activity: Arc<TransferActivity>,
 ) -> (ReplyTask, ReplyQueues, oneshot::Sender<Vec<u8>>) {
     let (result, mut last) = oneshot::channel::<Vec<u8>>();
     let (needs, mut needed) = mpsc::channel(1);
@@ -66,6 +68,7 @@ pub(crate) fn respond(
         let mut reported = *progress.borrow();
         let omitted = || older.as_ref().map_or(0, OlderVersion::omitted);
         let mut omitted_before = 0;
+        let mut arrived_before = 0;
         loop {
             let advanced = async {
                 let step = || PROGRESS_STEP + OMITTED_STEP.min(omitted() - omitted_before);
@@ -92,7 +95,12 @@ pub(crate) fn respond(
                     let before = std::mem::replace(&mut reported, *verified.borrow());
                     omitted_before = omitted();
                     notify(|| policy.progress(&offer, reported));
-                    tracked.advance(reported, 0);
+                    if reported != before {
+                        arrived_before = activity.arrived();
+                    }
+                    // On a slow link, a block takes many seconds. The metrics count it as it arrives.
+                    let position = reported + (activity.arrived() - arrived_before);
+                    tracked.advance(position.min(offer.size.unwrap_or(u64::MAX)), 0);
                     send.write_all(&protocol::progress(reported)).await?;
                     if reported == before && pipe.as_ref().is_some_and(Pipe::is_writing) {
                         // A report of 0 after a higher one tells the sender to wait without a time

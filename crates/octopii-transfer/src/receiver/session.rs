@@ -216,7 +216,9 @@ impl AcceptedChunk {
         if matches!(&content, PreparedContent::Existing(file, _) if file.is_corrected) {
             answer.splice(..0, protocol::progress(protocol::CORRECTED));
         }
-        let (reply_task, requests, last) = respond(&shared.executor, send, answer, &session, older);
+        let activity = Arc::default();
+        let (reply_task, requests, last) =
+            respond(&shared.executor, send, answer, &session, older, Arc::clone(&activity));
         if session.policy.is_dry_run() {
             let result = Err(end_dry_run(shared, recv, content).await);
             return StoredStage { session, reply_task, last: Some(last), result };
@@ -224,8 +226,7 @@ impl AcceptedChunk {
 
         let received = match content {
             PreparedContent::New(sink) => {
-                let receiving =
-                    BlockReceiver { shared, body, session: &session, activity: Arc::default() };
+                let receiving = BlockReceiver { shared, body, session: &session, activity };
                 receiving.run(sink, acceptance.decompresses, recv, requests).await
             }
             PreparedContent::Existing(file, level) => {

@@ -20,6 +20,8 @@ pub struct ReleaseMetrics {
     pub name: String,
     /// The current version, which the followers should serve.
     pub current: Option<u64>,
+    /// The version that the followers only download and check.
+    pub staged: Option<u64>,
     /// Number of versions.
     pub versions: usize,
     /// Number of versions that no majority of the voters holds.
@@ -33,6 +35,10 @@ pub struct ReleaseMetrics {
     pub followers_behind: usize,
     /// Number of followers that report an error.
     pub followers_failing: usize,
+    /// Like `followers_ok`, but including those with an error, as about a staged version.
+    pub followers_switched: usize,
+    /// Number of followers at which the staged version has passed its check.
+    pub followers_staged: usize,
     /// Label and error of up to three of the followers that report an error.
     pub errors: Vec<(String, String)>,
     /// The latest rollout.
@@ -57,7 +63,12 @@ pub(crate) async fn read(consensus: &Consensus) -> Result<Vec<ReleaseMetrics>, C
         let origin = rolled_out
             .or(record.head)
             .and_then(|version| stored.origins.remove(&name)?.remove(&version));
-        let mut release = ReleaseMetrics { name, current: record.head, ..Default::default() };
+        let mut release = ReleaseMetrics {
+            name,
+            current: record.head,
+            staged: record.staged,
+            ..Default::default()
+        };
         release.rollout = ledger.rollout.map(Rollout::new);
         if let Some(VersionOrigin { node, publisher, note }) = origin {
             release.publisher = Some(publisher.unwrap_or_else(|| format!("node {node}")));
@@ -71,6 +82,11 @@ pub(crate) async fn read(consensus: &Consensus) -> Result<Vec<ReleaseMetrics>, C
         }
         let wanted = rolled_out.or(record.head);
         for FollowerRecord { report, .. } in stored.followers {
+            let has_switched =
+                wanted.is_none() || (report.current == wanted && report.is_announced);
+            release.followers_switched += usize::from(has_switched);
+            release.followers_staged +=
+                usize::from(record.staged.is_some() && report.staged == record.staged);
             match report {
                 FollowerReport { label, error: Some(error), .. } => {
                     release.followers_failing += 1;
@@ -78,9 +94,7 @@ pub(crate) async fn read(consensus: &Consensus) -> Result<Vec<ReleaseMetrics>, C
                         .errors
                         .extend((release.errors.len() < MAX_ERRORS).then_some((label, error)));
                 }
-                _ if wanted.is_none() || (report.current == wanted && report.is_announced) => {
-                    release.followers_ok += 1;
-                }
+                _ if has_switched => release.followers_ok += 1,
                 _ => release.followers_behind += 1,
             }
         }

@@ -103,6 +103,7 @@ pub(super) fn register(
             consensus.watch_keys(&keys, from, WATCH_WAIT).await.map_err(query_status)
         },
     );
+    router.require(WATCH, Right::Connect).mark_long_poll(WATCH);
     let publisher = publisher.clone();
     router.require(FEED, Right::Connect).register_bidirectional(
         FEED,

@@ -34,6 +34,9 @@ use crate::release::local::repository::VersionRepository;
 pub const LOCK_PAUSE: Duration = Duration::from_millis(20);
 const LOCK_ATTEMPTS: u32 = 1500;
 
+/// Bytes of a [`label`] before the name of its release.
+const LABEL_PREFIX: usize = 9;
+
 /// The transfer service of an endpoint, with the versions that it expects.
 #[derive(Debug, Clone)]
 pub struct ReleaseTransfers {
@@ -91,7 +94,9 @@ pub fn label(name: &str, version: u64, is_upload: bool) -> Bytes {
 
 /// Returns `plan` with the options that make the copy equal to a version.
 pub fn plan_for(label: Bytes, mut plan: TransferPlan) -> TransferPlan {
-    plan.set_purpose(RELEASE.to_owned()).set_meta(label).set_name(Some("version".to_owned()));
+    // Only people read the name, as on the status page.
+    let release = String::from_utf8_lossy(&label[LABEL_PREFIX..]).into_owned();
+    plan.set_purpose(RELEASE.to_owned()).set_meta(label).set_name(Some(release));
     plan.set_links(true)
         .set_delete(true)
         .set_force(true)

@@ -5,6 +5,10 @@ const REQUEST_TIMEOUT_MS = 5000;
 /** Longest time that a plot covers, and the time over which each of its points is averaged. */
 const PLOT_MS = 60_000;
 const WINDOW_MS = 2000;
+/** Time over which the rate of a transfer is averaged. Small files count in batches. */
+const TRANSFER_WINDOW_MS = 6000;
+/** Age at which data no longer counts as current. A dead member delays an answer by a second. */
+const STALE_MS = 2500;
 const SHOWN_EVENTS = 20;
 
 const rate = (counter) => (now, before) => Math.max(0, counter(now) - counter(before)) * 1000 / (now.at - before.at);
@@ -38,13 +42,14 @@ const $ = (id) => document.getElementById(id);
 let samples = [];
 /** Aborting it ends the polling. */
 let polling = new AbortController();
+/** Why the latest request has brought no data. */
+let failure = "";
 let token = storage((items) => items.getItem("token"));
 
 $("sign-in").addEventListener("submit", (event) => {
   event.preventDefault();
   token = $("token").value.trim();
   $("token").value = "";
-  storage((items) => items.setItem("token", token));
   poll();
 });
 $("sign-out").addEventListener("click", () => signOut(""));
@@ -52,8 +57,10 @@ $("pause").addEventListener("click", () => {
   if (polling.signal.aborted) return poll();
   polling.abort();
   $("pause").textContent = "Resume";
-  setState("Paused", "");
+  showState();
 });
+setInterval(showState, POLL_MS);
+document.addEventListener("visibilitychange", showState);
 if (token) poll(); else signOut("");
 
 /** A browser can forbid storage. The token then lasts until a reload. */
@@ -68,10 +75,10 @@ function storage(use) {
 function signOut(reason) {
   polling.abort();
   storage((items) => items.removeItem("token"));
-  [token, samples] = [null, []];
+  [token, samples, failure] = [null, [], ""];
   for (const id of ["node", "warnings", "facts", "members", "transfers", "releases", "plots", "events"]) $(id).replaceChildren();
   document.title = "Octopii";
-  setState("", "");
+  showState();
   showSignIn(true);
   $("refusal").textContent = reason;
   $("token").focus();
@@ -92,10 +99,10 @@ async function poll() {
     if (signal.aborted) return;
     if (answer.refusal) return signOut(answer.refusal);
     if (answer.status) show(answer.status);
-    if (answer.failure) {
-      setState(answer.failure, "bad");
-      $("status").classList.add("stale");
-    }
+    if (answer.failure) failure = answer.failure;
+    // Without a quorum, a node cannot judge a new token. The user must be able to try another one.
+    if (failure && samples.length === 0) showSignIn(true);
+    showState();
     await next;
   }
 }
@@ -116,14 +123,15 @@ function show(status) {
   const at = performance.now();
   // A restart resets the counters.
   samples = samples.filter((old) => old.started === status.started && old.at > at - PLOT_MS - WINDOW_MS);
-  samples.push(Object.assign(status, { at }));
+  samples.push(Object.assign(status, { at, date: Date.now() }));
   const { cluster } = status;
+  failure = "";
+  storage((items) => items.setItem("token", token));
+  $("refusal").textContent = "";
   showSignIn(false);
-  $("status").classList.remove("stale");
   $("cluster").hidden = !cluster;
   document.title = `Octopii node ${status.node}`;
   fill("node", [new Text(`node ${status.node}`)]);
-  setState(...state(status));
   fill("warnings", cluster?.warnings.map((warning) => element("li", {}, warning)) ?? []);
   fill("facts", facts(status));
   fill("members", cluster?.members.map((member) => memberRow(member, status)) ?? []);
@@ -133,6 +141,21 @@ function show(status) {
   fill("plots", PLOTS.filter((plot) => cluster || !plot.needsCluster).map(figure));
   const events = status.events.slice(-SHOWN_EVENTS).reverse().map(eventItem);
   fill("events", events.length ? events : [element("li", { class: "muted" }, "None since the start")]);
+}
+
+/** Says whether the data is current, and otherwise how old it is. */
+function showState() {
+  const latest = samples.at(-1);
+  // Unlike the clock of the plots, the date goes on while a laptop sleeps.
+  const age = latest ? Date.now() - latest.date : 0;
+  const isPaused = token && polling.signal.aborted;
+  const isStale = Boolean(latest && (failure || isPaused || age > STALE_MS));
+  if (isPaused) setState("Paused", "");
+  else if (failure) setState(failure, "bad");
+  else if (isStale) setState("Waiting for this node", "bad");
+  else setState(...(latest ? state(latest) : ["", ""]));
+  $("status").classList.toggle("stale", isStale);
+  fill("age", isStale ? [new Text(`Data from ${uptime(age / 1000)} ago`)] : []);
 }
 
 function setState(text, kind) {
@@ -195,10 +218,12 @@ function memberRow(member, { cluster, node }) {
 }
 
 function transfers(status) {
-  const before = earlier(samples.length - 1);
+  const recent = samples.slice(0, -1).filter((sample) => sample.at >= status.at - TRANSFER_WINDOW_MS);
   const items = status.transfers.map((transfer) => {
-    const name = (transfer.name ?? transfer.purpose) + (transfer.is_directory ? "/" : "");
-    const old = before?.transfers.find((old) => old.number === transfer.number);
+    const name = transferName(transfer);
+    const isSame = (other) => other.number === transfer.number;
+    const before = recent.find((sample) => sample.transfers.some(isSame));
+    const old = before?.transfers.find(isSame);
     const details = [
       `${transfer.is_incoming ? "from" : "to"} ${transfer.peer}`,
       bytes(transfer.bytes) + (transfer.total === null ? "" : ` of ${bytes(transfer.total)}`),
@@ -215,26 +240,55 @@ function transfers(status) {
   return items.length ? items : [element("li", { class: "muted" }, "None in progress")];
 }
 
-function releaseItem({ name, current, versions, without_majority, missing, followers: [ok, behind, failing], errors, rollout, publisher, note }, hasQuorum) {
-  const facts = [
-    [true, current === null ? "no current version" : `version ${current}`, ""],
-    [rollout?.state === "running", `${rollout?.version} is rolling out, ${rollout?.batch} at a time`, ""],
-    [rollout?.state === "halted", `the rollout of ${rollout?.version} has halted`, "bad"],
-    [rollout?.state === "undone", `the rollout of ${rollout?.version} was undone`, "bad"],
-    [rollout?.state === "cancelled", `the rollout of ${rollout?.version} was cancelled`, "muted"],
-    [true, `${versions} kept`, "muted"],
-    [without_majority, `${without_majority} without a majority of holders`, "bad"],
-    [missing, `${missing} missing on this node`, "bad"],
-    [ok + behind + failing, `${ok} of ${ok + behind + failing} followers up to date`, behind + failing || !hasQuorum ? "" : "good"],
-    [!hasQuorum, "may be outdated without a quorum", "bad"],
-    [failing, `${failing} failing`, "bad"],
+function transferName({ name, purpose, is_directory }) {
+  if (purpose === "octopii.release") return `release ${name}`;
+  return (name ?? purpose) + (is_directory ? "/" : "");
+}
+
+/** Each version has a line of its own, with the facts that belong to it. */
+function releaseItem(release, hasQuorum) {
+  const { name, current, staged, versions, without_majority, missing, followers, errors, rollout, can_read } = release;
+  const isOpen = ["running", "halted"].includes(rollout?.state);
+  const isComplete = followers.switched === followers.all && hasQuorum;
+  // The node describes the version that the followers should run.
+  const wanted = [
+    [followers.all, `${followers.switched} of ${followers.all} followers up to date`, isComplete ? "good" : ""],
+    [release.publisher, `published by ${release.publisher}`, "muted"],
+    [release.note, release.note, "muted"],
   ];
-  return element("li", {},
-    element("span", { class: "name" }, name),
-    ...facts.filter(([isShown]) => isShown).flatMap(([, text, kind]) => [" · ", element("span", { class: kind }, text)]),
-    ...(publisher ? [element("p", { class: "muted" }, "Published by ", element("bdi", {}, publisher), ...(note ? [": ", element("bdi", {}, note)] : []))] : []),
-    ...(rollout?.reason ? [element("p", { class: "muted" }, "Cause: ", element("bdi", {}, rollout.reason))] : []),
-    ...errors.map(([label, error]) => element("p", { class: "muted" }, element("bdi", {}, label), ": ", element("bdi", {}, error))));
+  const outcome = {
+    running: [`is rolling out, ${rollout?.batch} at a time`, ""],
+    halted: ["has halted in its rollout", "bad"],
+    undone: ["was undone in its rollout", "bad"],
+    cancelled: ["was cancelled in its rollout", "muted"],
+  }[rollout?.state];
+  const hasCause = followers.failing || ["halted", "undone"].includes(rollout?.state);
+  const lines = [
+    [
+      [true, name, "name"],
+      [true, `${versions} kept`, "muted"],
+      [without_majority, `${without_majority} without a majority of holders`, "bad"],
+      [missing, `${missing} missing on this node`, "bad"],
+      [followers.failing, `${followers.failing} of ${followers.all} followers failing`, "bad"],
+      [!hasQuorum, "may be outdated without a quorum", "bad"],
+    ],
+    ...errors.map(([label, error]) => [[true, label, "muted"], [true, error, "muted"]]),
+    [[hasCause && !can_read, `This token may not read the cause: run octopii release status ${name}`, "muted"]],
+    current === null ? [[true, "No current version", ""]] : [[true, `Version ${current} is current`, ""], ...(isOpen ? [] : wanted)],
+    outcome ? [[true, `Version ${rollout.version} ${outcome[0]}`, outcome[1]], ...(isOpen ? wanted : [])] : [],
+    [[rollout?.reason, `Cause: ${rollout?.reason}`, "muted"]],
+    [
+      [staged, `Version ${staged} is staged`, ""],
+      [staged && followers.all, `checked by ${followers.checked} of ${followers.all} followers`, ""],
+    ],
+  ];
+  return element("li", {}, ...lines.map(factLine).filter((line) => line.hasChildNodes()));
+}
+
+/** Each fact has a condition, a text and a class. */
+function factLine(facts) {
+  const shown = facts.filter(([isShown]) => isShown).map(([, text, kind]) => element("bdi", { class: kind }, text));
+  return element("p", {}, ...shown.flatMap((fact, index) => (index ? [" · ", fact] : [fact])));
 }
 
 function eventItem(event) {

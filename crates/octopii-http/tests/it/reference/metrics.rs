@@ -30,8 +30,8 @@ const DETAILS: &[(&str, &str)] = &[
     ("calls_total", "Raft's own calls are not counted."),
     (
         "call_duration_seconds",
-        "A unary call is an RPC call without streams. Above 1,000 calls per second, the histogram \
-         is an estimate from one call in 31.",
+        "A unary call is an RPC call without streams. The long polls of watches and followers do \
+         not count. Above 1,000 calls per second, the histogram is an estimate from one call in 31.",
     ),
     (
         "disk_answers",

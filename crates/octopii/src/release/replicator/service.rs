@@ -27,6 +27,7 @@ impl ReleaseReplicator {
         router.add(EXAMINE, Right::Connect, self, async |replicator, context, read: Read| {
             replicator.view_for(&context, read).await.map(FullView::from)
         });
+        router.require(EXAMINE, Right::Connect).mark_long_poll(EXAMINE);
         router.add(
             UPDATE,
             Right::Connect,
