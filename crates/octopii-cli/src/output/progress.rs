@@ -68,6 +68,7 @@ impl ProgressBars {
         let files = FileProgress {
             counts: String::new(),
             current: String::new(),
+            streamed: 0,
             bytes: RateEstimator::starting_at(0),
             work: RateEstimator::starting_at(0),
         };
@@ -105,6 +106,8 @@ pub(crate) struct Bar {
 struct FileProgress {
     counts: String,
     current: String,
+    /// Bytes of a stream in the latest frame.
+    streamed: u64,
     bytes: RateEstimator,
     /// The bytes plus the weights of the files.
     work: RateEstimator,
@@ -182,8 +185,15 @@ impl Bar {
 
     /// Shows the progress of a single file, with `text` as in [`set`](Self::set).
     pub(crate) fn set_file(&self, verified: u64, size: Option<u64>, text: &str) {
-        if size.is_none() && text.is_empty() {
-            return self.set_open_ended(verified, None);
+        if size.is_none() {
+            // The program behind a silent stream may be asking the user, and a frame would erase that.
+            let earlier = std::mem::replace(&mut self.files.lock().streamed, verified);
+            if verified == 0 || (verified == earlier && text.is_empty()) {
+                return;
+            }
+            if text.is_empty() {
+                return self.set_open_ended(verified, None);
+            }
         }
         self.set(verified, size.unwrap_or(u64::MAX), text);
         let mut files = self.files.lock();
@@ -251,7 +261,7 @@ impl TransferBars {
 
         // The receiver's answer contains `resumed`, so skip the phases before it.
         let has_answer = !matches!(progress.phase, Phase::Connecting | Phase::Queued);
-        if has_answer && self.answered.lock().insert(progress.peer) {
+        if has_answer && progress.total.is_some() && self.answered.lock().insert(progress.peer) {
             bar.start_at(progress.resumed);
         }
         let text = match progress.phase {

@@ -5,6 +5,9 @@ use std::sync::{Arc, Weak};
 
 use indicatif::MultiProgress;
 use parking_lot::{Mutex, MutexGuard};
+use rustix::termios::{LocalModes, tcgetattr};
+
+use super::IS_TERMINAL;
 
 static BARS: Mutex<Weak<MultiProgress>> = Mutex::new(Weak::new());
 
@@ -95,12 +98,21 @@ pub(super) fn resume() {
     PAUSES.fetch_sub(1, Ordering::Relaxed);
 }
 
-/// Changes a bar, but not while a line is being printed. During a pause, the change is left out.
+/// Changes a bar, but not while a line is being printed. During a question, the change is left out.
 pub(super) fn draw(change: impl FnOnce()) {
     let _screen = BARS.lock();
-    if PAUSES.load(Ordering::Relaxed) == 0 {
+    if PAUSES.load(Ordering::Relaxed) == 0 && !is_reading_password() {
         change();
     }
+}
+
+/// Returns whether any program has turned the echo off for a line, as sudo and ssh do. A pager or an
+/// editor reads single keys instead.
+fn is_reading_password() -> bool {
+    let modes = IS_TERMINAL.then(|| tcgetattr(std::io::stderr()).ok()).flatten();
+    modes.is_some_and(|it| {
+        it.local_modes & (LocalModes::ICANON | LocalModes::ECHO) == LocalModes::ICANON
+    })
 }
 
 pub(super) fn note_frame() {
