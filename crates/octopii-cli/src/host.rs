@@ -5,6 +5,7 @@ mod source;
 use std::io;
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
@@ -15,7 +16,7 @@ use octopii_files::internal::{FileNode, FileNodeBuilder};
 use octopii_rsync::internal as rsync;
 use octopii_ssh::internal::paths::LinkPolicy;
 use octopii_ssh::internal::remote::{self, AfterSwitch, JobHandler, RemoteRequest};
-use octopii_ssh::internal::{Delegation, REMOTE_OUTPUT, survive_file_size_limit};
+use octopii_ssh::internal::{Delegation, REMOTE_OUTPUT, prepare_signals};
 use tokio::io::DuplexStream;
 
 use crate::exit::{Failure, FailureKind};
@@ -58,6 +59,7 @@ fn answer_script() -> Result<(), Failure> {
 }
 
 fn serve(unlink: Option<&Path>) -> Result<(), Failure> {
+    log::IS_ON_HOST.store(true, Ordering::Relaxed);
     log::init(log::TRANSFER_FILTER, false);
     if let Some(file) = unlink {
         remote::remove_upload(file);
@@ -71,7 +73,7 @@ fn serve(unlink: Option<&Path>) -> Result<(), Failure> {
     orphans::reap_during(|| {
         process::with_runtime(process::transfer_threads(), |runtime| {
             runtime.block_on(async {
-                survive_file_size_limit()?;
+                prepare_signals()?;
                 remote::serve(runtime.executor(), &HostJobs).await
             })
         })

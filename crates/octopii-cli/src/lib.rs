@@ -28,7 +28,7 @@ use std::process::ExitCode;
 
 use futures_util::future::LocalBoxFuture;
 use octopii::internal::{Misspelling, find_misspelt_variable};
-use octopii_ssh::internal::{answer_if_askpass, survive_file_size_limit};
+use octopii_ssh::internal::{answer_if_askpass, prepare_signals};
 
 use crate::args::{Args, Command, GetArgs, SendArgs, with_suggestion};
 use crate::command::{
@@ -162,7 +162,7 @@ fn run(output: Output, command: Command) -> Result<(), Failure> {
         (cx.endpoint.tcp, cx.endpoint.transport) = command.network();
         cx.links = command.link_policy();
         runtime.block_on(async {
-            survive_file_size_limit()?;
+            prepare_signals()?;
             let outcome = dispatch(&mut cx, command).await;
             cx.close().await;
             outcome

@@ -19,13 +19,15 @@ pub(crate) mod to_all;
 
 use std::fmt::Display;
 use std::path::Path;
+use std::time::Duration;
 
 use octopii::transfer::{Exclude, PairingOptions, Ticket, TicketUse, TransferPlan};
 use octopii::{Address, NodeId};
 use octopii_copy::internal::Reporting;
 use octopii_ssh::internal::paths::LinkPolicy;
 use octopii_ssh::internal::{
-    HostPath, LaunchMethod, LoginTimeout, SILENCE, SessionPlan, Task, Transport, this_machine,
+    HostPath, LaunchMethod, LoginTimeout, REBOOT_TIME, SILENCE, SessionPlan, Task, Transport,
+    this_machine,
 };
 
 pub(crate) use self::pull::{FetchGroup, FetchPlan, listing};
@@ -37,6 +39,9 @@ use crate::exit::{Failure, forbid};
 use crate::output::log::ADVICE;
 use crate::output::{CommandLine, Output};
 use crate::ticket::PairingPlan;
+
+/// The default of `--retries`.
+const RETRIES: u32 = 5;
 
 const LISTENS_ON_TCP: &str = "--tcp is for the side that listens: leave it out, because this side \
     falls back to TCP automatically. To force TCP, use --transport tcp";
@@ -66,7 +71,7 @@ fn options(args: &TransferArgs, mut options: TransferPlan) -> TransferPlan {
     options.set_rate_limit(args.limit_rate);
     options.set_resume(!args.no_resume);
     // A second attempt of a dry run would print all entries again.
-    options.set_retries(if args.dry_run { 0 } else { args.retries });
+    options.set_retries(if args.dry_run { 0 } else { args.retries.unwrap_or(RETRIES) });
     options.set_strict(args.strict);
     options.set_allow_changing(args.allow_changing);
     options.set_timeout(args.timeout.filter(|limit| !limit.is_zero()));
@@ -92,7 +97,10 @@ fn over_ssh(
     args: &SshArgs,
     transfer: Option<&TransferArgs>,
 ) -> SessionPlan {
-    let retries = transfer.map_or(0, |args| if args.watch { u32::MAX } else { args.retries });
+    let retries = transfer
+        .map_or(0, |args| if args.watch { u32::MAX } else { args.retries.unwrap_or(RETRIES) });
+    // A watch has no limit, and the user's number is one.
+    let is_patient = transfer.is_some_and(|args| !args.watch && args.retries.is_none());
     let timeout = transfer.and_then(|args| args.timeout).filter(|limit| !limit.is_zero());
     let program = args.rsh.clone();
     let transport = args.transport;
@@ -115,6 +123,7 @@ fn over_ssh(
         transport,
         data_port: args.data_port.unwrap_or(0),
         retries,
+        patience: if is_patient { REBOOT_TIME } else { Duration::ZERO },
         is_watch: transfer.is_some_and(|args| args.watch),
         is_stream: false,
         revisits_hosts: false,

@@ -12,6 +12,7 @@ mod message;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use octopii_transport::Identity;
 use tokio::io::DuplexStream;
@@ -69,6 +70,7 @@ impl Delegation {
             transport: config.transport,
             data_port: config.data_port,
             retries: config.retries,
+            patience: Duration::ZERO,
             is_watch: config.is_watch,
             is_stream: false,
             revisits_hosts: false,

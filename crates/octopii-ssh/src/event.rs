@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -26,8 +27,6 @@ pub enum Event<'a> {
     QuestionOpened,
     /// That question has been answered or withdrawn.
     QuestionClosed,
-    /// ssh has printed this line during a slow login. It may ask the user to do something.
-    Prompt(&'a str),
     /// The host has not answered for ten seconds, and the login goes on waiting.
     Silent { login: &'a str },
     /// The host has no suitable Octopii, so the upload of `binary` begins. It takes `size` bytes,
@@ -46,10 +45,12 @@ pub enum Event<'a> {
     Ready { host: &'a HostPath, addr: SocketAddr },
     /// One of several hosts has not become ready. The others go on.
     Failed { host: &'a HostPath, error: &'a Error },
+    /// A lost host is unreachable. The logins go on for up to `limit`.
+    Outage { login: &'a str, limit: Duration },
     /// The ssh connection was lost, and another login begins.
     Lost { host: &'a HostPath, error: &'a Error },
-    /// The user's command on the host has printed a line. Unless `line` is empty, it begins with a
-    /// space.
+    /// ssh, the login shell or the user's command on the host has printed a line, which may ask the
+    /// user to do something. Unless `line` is empty, it begins with a space.
     Output { login: &'a str, line: &'a str },
     /// The session begins to close.
     Closing,

@@ -43,6 +43,11 @@ pub(crate) fn asks_yes_or_no(prompt: &str) -> bool {
     endings.iter().any(|ending| prompt.ends_with(ending))
 }
 
+/// Returns whether a question of OpenSSH names its host or its key. Before 8.5, those of PAM do not.
+pub(crate) fn names_its_subject(prompt: &str) -> bool {
+    prompt.contains('@') || prompt.starts_with("Enter passphrase") || asks_yes_or_no(prompt)
+}
+
 /// Returns whether a program has taken a whole line for the name of a program. Not all such
 /// programs exit as a shell does.
 pub(crate) fn is_not_started(messages: &str) -> bool {
@@ -51,9 +56,49 @@ pub(crate) fn is_not_started(messages: &str) -> bool {
     WORDS.iter().any(|words| messages.contains(words))
 }
 
-/// Returns whether OpenSSH only reports that it has stored the key of a host.
-pub(crate) fn is_new_host_key(line: &str) -> bool {
-    line.starts_with("Warning: Permanently added")
+/// Returns whether OpenSSH names the cause with which it ends.
+pub(crate) fn is_failure(line: &str) -> bool {
+    const STARTS: [&str; 10] = [
+        "ssh: ",
+        "Host key verification failed",
+        "Unable to negotiate",
+        "Bad owner or permissions",
+        "Received disconnect from",
+        "Disconnected from",
+        "Timeout, server",
+        "Connection timed out during",
+        "stdio forwarding failed",
+        "client_loop: ",
+    ];
+    STARTS.iter().any(|start| line.starts_with(start))
+        || line.contains("Permission denied (")
+        || is_closed_connection(line)
+        || is_killed(line)
+}
+
+/// Returns whether OpenSSH has failed before a server could judge the user, as during a reboot.
+pub(crate) fn is_outage(messages: &str) -> bool {
+    const WORDS: [&str; 3] = ["_exchange_identification: ", "timed out", "System is booting up"];
+    let is_stated =
+        is_unreached_host(messages) || WORDS.iter().any(|words| messages.contains(words));
+    is_stated && !is_refused_login(messages)
+}
+
+/// Returns whether an old OpenSSH reports a signal. A newer one dies of it.
+pub(crate) fn is_killed(line: &str) -> bool {
+    line.contains("Killed by signal")
+}
+
+/// Returns whether a line explains no failure: that of `ssh -v`, or a notice of a login that goes on.
+pub(crate) fn is_remark(line: &str) -> bool {
+    const STARTS: [&str; 5] =
+        ["debug1:", "debug2:", "debug3:", "Warning: Permanently added", "** "];
+    STARTS.iter().any(|start| line.starts_with(start))
+}
+
+/// Returns whether OpenSSH only reports that its input is no terminal.
+pub(crate) fn is_missing_terminal(line: &str) -> bool {
+    line.starts_with("Pseudo-terminal will not be allocated")
 }
 
 /// Returns whether this is the headline of OpenSSH's warning of an attack.

@@ -6,6 +6,7 @@ pub use crate::event::{Event, EventCallback, Route};
 pub use crate::login::SessionPlan;
 pub use crate::login::bootstrap::{LOGIN_HOME, LaunchMethod};
 pub use crate::login::completion::complete_path;
+pub use crate::login::history::REBOOT_TIME;
 pub use crate::login::silence::LoginTimeout;
 pub use crate::machine::askpass::helper::answer_if_askpass;
 pub use crate::machine::login::{
@@ -22,7 +23,7 @@ pub use crate::peer_name::PeerName;
 pub use crate::private_dir::private_dir;
 pub use crate::protocol::channel::{BoxedReader, BoxedWriter};
 pub use crate::protocol::message::{
-    LONGEST_OUTAGE, REMOTE_OUTPUT, ReceivePermissions, SILENCE, Task, WARNING,
+    LONGEST_OUTAGE, OWN_LINE, REMOTE_OUTPUT, ReceivePermissions, SILENCE, Task, WARNING,
 };
 pub use crate::protocol::permits::{Permit, Permits, PortableExclude};
 pub use crate::protocol::streams::{read_value, write_value};
@@ -31,7 +32,7 @@ pub use crate::session::remote_host::RemoteHost;
 pub use crate::session::{STOPPED_AT_START, Session, start_alone};
 pub use crate::signals::inherited::command_with_inherited_signals;
 pub use crate::signals::watchdog::{BlockingOutput, MustFinish, enforce_signals};
-pub use crate::signals::{ListenError, StopSignal, Stopped, listen, survive_file_size_limit};
+pub use crate::signals::{ListenError, StopSignal, Stopped, listen, prepare_signals};
 pub use crate::upload::binary::{FileDigest, measure};
 
 pub mod paths {

@@ -5,8 +5,10 @@ pub(super) mod backoff;
 pub(super) mod bootstrap;
 mod capacity;
 pub(super) mod completion;
+pub(super) mod history;
 mod installer;
 mod queue;
+mod reconnect;
 pub(super) mod silence;
 #[cfg(test)]
 mod tests;
@@ -26,8 +28,9 @@ use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::backoff::LoginBackoff;
+use self::backoff::{FIRST_PAUSE, LoginBackoff};
 use self::bootstrap::{LaunchMethod, ScriptStep, ScriptStreams};
+use self::history::LoginHistory;
 use self::installer::{InstallError, Installer};
 use self::queue::{LoginQueues, QueuedLogin};
 use self::silence::{
@@ -36,13 +39,13 @@ use self::silence::{
 };
 use super::error::{Error, ErrorKind};
 use super::event::{Event, EventCallback, PromptGuard};
-use super::machine::Machine;
 use super::machine::login::{
     DropEvidence, LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams,
     QuestionRoute, SshHostConfig,
 };
-use super::machine::questions::has_terminal;
+use super::machine::questions::can_reach_person;
 use super::machine::ssh::is_openssh;
+use super::machine::{Machine, askpass};
 use super::node::tunnel::Tunnel;
 use super::paths::address::HostPath;
 use super::paths::foreign_links::LinkPolicy;
@@ -69,10 +72,6 @@ const MAX_DROPS: u32 = 8;
 /// The same if the server may instead have refused the user. It shuts a client out after four
 /// failed logins.
 const MAX_SUSPECTED_DROPS: u32 = 2;
-
-/// Time after which a terminal shows the messages of a login. They may ask the user to do
-/// something.
-const SHOW_MESSAGES: Duration = Duration::from_secs(2);
 
 /// The hosts of a command, and what it needs from them.
 #[derive(Clone)]
@@ -112,6 +111,8 @@ pub struct SessionPlan {
     pub data_port: u16,
     /// Maximum number of consecutive retries of the job. With 0, a lost host gets no further login.
     pub retries: u32,
+    /// Time for which the first of those retries goes on logging in to an unreachable host.
+    pub patience: Duration,
     /// Whether the command keeps running, and mostly waits for changes.
     pub is_watch: bool,
     /// Whether the content comes from a pipe, which can be silent for long.
@@ -130,11 +131,12 @@ pub(super) struct LoginManager {
     command: OnceCell<String>,
     timeout: LoginTimeout,
     upload_retries: u32,
+    patience: Duration,
     is_watch: bool,
     events: EventCallback,
     executor: Executor,
     queues: LoginQueues,
-    questions: QuestionRoute,
+    has_several_hosts: bool,
     /// Held by a login that is repeated because too many had questions at once.
     repeated_question: Mutex<()>,
     installer: Installer,
@@ -162,6 +164,19 @@ pub(super) struct IdleLogin {
     pub(super) settings: SshHostConfig,
 }
 
+/// A login, with the streams of its script and the first line of that.
+type StartedScript = (Box<dyn LoginProcess>, ScriptStreams, ScriptStep);
+
+/// Where a login leads.
+#[derive(Clone, Copy)]
+struct LoginTarget<'a> {
+    login: &'a str,
+    settings: &'a SshHostConfig,
+    /// Whether it may use a connection that ssh shares.
+    may_share: bool,
+    questions: QuestionRoute,
+}
+
 /// A login that has not reached the script.
 struct FailedLogin {
     failure: Error,
@@ -186,10 +201,15 @@ impl LoginManager {
             may_forward,
             connect_timeout: hosts.timeout.for_ssh(),
         };
-        let takes_turns = hosts.paths.len() > 1 && is_openssh(&options.line) && has_terminal();
+        let has_several_hosts = hosts.paths.len() > 1;
+        let takes_turns = has_several_hosts && is_openssh(&options.line) && askpass::is_usable();
+        // The other hosts of a release must not keep a bad version while one is away.
+        let patience =
+            if matches!(hosts.task, Task::Release) { Duration::ZERO } else { hosts.patience };
         let program = hosts.machine.login_program(options.clone());
         let first_settings = hosts.paths.first().map(HostPath::login).map(|login| {
-            let reading = read_settings(Arc::clone(&program), executor.clone(), login.clone());
+            let reading =
+                read_settings(Arc::clone(&program), login.clone(), hosts.timeout, events.clone());
             (login, AbortOnDropHandle::new(executor.spawn(reading)))
         });
         Self {
@@ -201,11 +221,12 @@ impl LoginManager {
             command: OnceCell::new(),
             timeout: hosts.timeout,
             upload_retries: hosts.retries.min(MAX_UPLOAD_RETRIES),
+            patience: hosts.timeout.limit(patience).time.min(patience),
             is_watch: hosts.is_watch,
             events: EventCallback::clone(&events),
             executor: executor.clone(),
             queues: LoginQueues::new(takes_turns),
-            questions: if takes_turns { QuestionRoute::InTurn } else { QuestionRoute::Direct },
+            has_several_hosts,
             repeated_question: Mutex::default(),
             requests: AtomicU64::new(0),
             installer: Installer::new(hosts.may_upload, hosts.timeout, events, executor),
@@ -218,8 +239,9 @@ impl LoginManager {
         host: &HostPath,
         request: &Request,
         tunnel: &mut Tunnel,
+        history: &mut LoginHistory,
     ) -> Result<Login, Error> {
-        let idle = self.reach(host).await?;
+        let idle = self.reach(host, history).await?;
         let first_frames = tunnel.open().await;
         let encrypted = idle.settings.encrypts;
         if encrypted {
@@ -230,8 +252,12 @@ impl LoginManager {
 
     /// Logs in to `host`, and starts the remote side there. Repeats an upload that has lost its
     /// connection, because no transfer runs yet that could ask for another login.
-    pub(super) async fn reach(&self, host: &HostPath) -> Result<IdleLogin, Error> {
-        let loss = match self.reach_once(host).await {
+    pub(super) async fn reach(
+        &self,
+        host: &HostPath,
+        history: &mut LoginHistory,
+    ) -> Result<IdleLogin, Error> {
+        let loss = match self.reach_once(host, history).await {
             Err(FailedStart::LostUpload(loss)) => loss,
             reached => return reached.map_err(FailedStart::into_error),
         };
@@ -241,7 +267,7 @@ impl LoginManager {
         for _ in 0..self.upload_retries {
             sleep(backoff.after(Duration::ZERO)).await;
             (self.events)(Event::Lost { host, error: &loss });
-            match self.reach_once(host).await {
+            match self.reach_once(host, history).await {
                 Err(FailedStart::LostUpload(_)) => {}
                 // The outage goes on.
                 Err(FailedStart::Other(error)) if error.is_silence() => silence = Some(error),
@@ -255,11 +281,16 @@ impl LoginManager {
         }
     }
 
-    async fn reach_once(&self, host: &HostPath) -> Result<IdleLogin, FailedStart> {
+    async fn reach_once(
+        &self,
+        host: &HostPath,
+        history: &mut LoginHistory,
+    ) -> Result<IdleLogin, FailedStart> {
         let login = host.login();
         let (command, settings) = tokio::join!(self.command(), self.settings(&login));
-        let logging_in = self.log_in(&login, command, &settings);
+        let logging_in = self.outlast_outage(&login, command, &settings, history);
         let (mut process, mut streams, step) = logging_in.await.map_err(FailedStart::Other)?;
+        history.record_success();
         process.note_logged_in();
 
         if let Err(failure) = self.installer.run(&login, &mut streams, step).await {
@@ -358,8 +389,8 @@ impl LoginManager {
         match begun {
             Some((_, reading)) => reading.await.unwrap_or_default(),
             None => {
-                read_settings(Arc::clone(&self.program), self.executor.clone(), login.to_owned())
-                    .await
+                let program = Arc::clone(&self.program);
+                read_settings(program, login.to_owned(), self.timeout, self.events.clone()).await
             }
         }
     }
@@ -398,32 +429,33 @@ impl LoginManager {
     /// Returns when the script has printed its first line.
     async fn log_in(
         &self,
-        login: &str,
+        target: LoginTarget<'_>,
         command: &str,
-        settings: &SshHostConfig,
-    ) -> Result<(Box<dyn LoginProcess>, ScriptStreams, ScriptStep), Error> {
+    ) -> Result<StartedScript, FailedLogin> {
         let line = &[command.to_owned()];
-        let mut outcome = self.attempt_in_crowd(login, line, settings).await;
+        let mut outcome = self.attempt_in_crowd(target, line).await;
         for _ in 0..MAX_MISSED_TURNS {
             if !outcome.as_ref().is_err_and(FailedLogin::has_missed_turn) {
                 break;
             }
             let _alone = self.repeated_question.lock().await;
             self.program.until_terminal_is_free().await;
-            outcome = self.attempt_in_crowd(login, line, settings).await;
+            outcome = self.attempt_in_crowd(target, line).await;
         }
-        let FailedLogin { failure, exit } = match outcome {
+        let first = match outcome {
             Ok(started) => return Ok(started),
             Err(failed) => failed,
         };
 
-        if is_openssh(&self.options.line) || !exit.is_some_and(|exit| exit.may_lack_shell()) {
-            return Err(failure);
+        if is_openssh(&self.options.line)
+            || !first.exit.as_ref().is_some_and(LoginExit::may_lack_shell)
+        {
+            return Err(first);
         }
-        let second = self.attempt_in_crowd(login, &bootstrap::as_words(command), settings).await;
+        let second = self.attempt_in_crowd(target, &bootstrap::as_words(command)).await;
         second.map_err(|second| match second.exit.as_ref().and_then(LoginExit::code) {
-            Some(bootstrap::JOINED) => failure,
-            _ => second.failure,
+            Some(bootstrap::JOINED) => first,
+            _ => second,
         })
     }
 
@@ -431,15 +463,14 @@ impl LoginManager {
     /// because of the other ones.
     async fn attempt_in_crowd(
         &self,
-        login: &str,
+        target: LoginTarget<'_>,
         words: &[String],
-        settings: &SshHostConfig,
-    ) -> Result<(Box<dyn LoginProcess>, ScriptStreams, ScriptStep), FailedLogin> {
+    ) -> Result<StartedScript, FailedLogin> {
         let mut backoff = LoginBackoff::default();
         let mut drops = 0;
         loop {
-            let mut queued = self.queues.enter(settings).await;
-            let failed = match self.attempt(login, words, settings, &mut queued).await {
+            let mut queued = self.queues.enter(target.settings).await;
+            let failed = match self.attempt(target, words, &mut queued).await {
                 Ok(started) => {
                     queued.record_success(started.0.has_asked());
                     return Ok(started);
@@ -463,15 +494,15 @@ impl LoginManager {
 
     async fn attempt(
         &self,
-        login: &str,
+        target: LoginTarget<'_>,
         words: &[String],
-        settings: &SshHostConfig,
         queued: &mut QueuedLogin,
-    ) -> Result<(Box<dyn LoginProcess>, ScriptStreams, ScriptStep), FailedLogin> {
-        let questions = self.questions;
+    ) -> Result<StartedScript, FailedLogin> {
+        let LoginTarget { login, settings, may_share, questions } = target;
         let _prompt =
             (questions == QuestionRoute::Direct).then(|| PromptGuard::begin(&self.events));
-        let command = LoginCommand { login, words, questions, settings, events: &self.events };
+        let command =
+            LoginCommand { login, words, questions, may_share, settings, events: &self.events };
         let started = self.program.start(command);
         let LoginStreams { stdin, stdout, process } =
             started.map_err(|e| FailedLogin { failure: explain_start(&e), exit: None })?;
@@ -482,9 +513,7 @@ impl LoginManager {
             error = self.until_overdue(&*process, settings) => Err(error),
             never = queued.keep_place(&*process) => match never {},
             never = self.name_if_silent(login, &*process) => match never {},
-            never = show_messages_if_slow(&*process) => match never {},
         };
-        process.show_messages(false);
         let error = match first {
             Ok(step) => return Ok((process, streams, step)),
             Err(error) => error,
@@ -493,9 +522,26 @@ impl LoginManager {
         self.check_time(login, &error).map_err(|failure| FailedLogin { failure, exit: None })?;
         drop(streams);
         let exit = process.end().await;
+        if exit.is_killed() {
+            // After Ctrl-C, the command stops meanwhile, and does not blame the host.
+            sleep(FIRST_PAUSE).await;
+        }
         let failure =
             self.explain_login(login, &exit, &error).with_refused_login(exit.is_refused());
         Err(FailedLogin { failure, exit: Some(exit) })
+    }
+
+    /// Without the relay, a message of ssh can reach the terminal after the question that follows
+    /// it, and ssh does not ask for a touch at all.
+    fn question_route(&self, settings: &SshHostConfig) -> QuestionRoute {
+        let needs_relay = self.has_several_hosts || settings.has_security_key;
+        // An old ssh loses its terminal for the relay, and a lasting one keeps its variables.
+        let is_harmless = !settings.is_old_version && !settings.persists;
+        if (needs_relay || is_harmless) && is_openssh(&self.options.line) && askpass::is_usable() {
+            QuestionRoute::InTurn
+        } else {
+            QuestionRoute::Direct
+        }
     }
 
     /// Waits until a login has taken too long for the first line of the script.
@@ -584,11 +630,14 @@ impl FailedStart {
 
 async fn read_settings(
     program: Arc<dyn LoginProgram>,
-    executor: Executor,
     login: String,
+    limit: LoginTimeout,
+    events: EventCallback,
 ) -> SshHostConfig {
-    let reading = executor.blocking(move || program.settings(&login));
-    timeout(ANSWER_TIMEOUT, reading).await.ok().flatten().unwrap_or_default()
+    let reading = program.settings(&login, &events);
+    // `Match exec` can wait for the user.
+    let limit = if can_reach_person() { LOGIN_TIMEOUT } else { limit.limit(LOGIN_TIMEOUT).time };
+    timeout(limit, reading).await.ok().flatten().unwrap_or_default()
 }
 
 fn explain_start(error: &io::Error) -> Error {
@@ -605,10 +654,4 @@ fn advise_installing(login: &str, why: &str) -> String {
         "{login} has no suitable Octopii, and {why}: install Octopii {VERSION} there, in the PATH \
          or in ~/.local/bin"
     )
-}
-
-async fn show_messages_if_slow(process: &dyn LoginProcess) -> Infallible {
-    sleep(SHOW_MESSAGES).await;
-    process.show_messages(true);
-    std::future::pending().await
 }

@@ -129,9 +129,12 @@ pub fn listen(kind: SignalKind) -> Result<Signal, ListenError> {
     signal(kind).map_err(ListenError)
 }
 
-/// Makes a write beyond `ulimit -f` fail with an error, where SIGXFSZ would kill the process. Call
-/// this within a runtime.
-pub fn survive_file_size_limit() -> Result<(), ListenError> {
+/// Installs the handlers that every command needs. Call this within a runtime.
+pub fn prepare_signals() -> Result<(), ListenError> {
+    // If SIGCHLD were inherited as ignored, the kernel would discard the exit codes of children.
+    drop(listen(SignalKind::child())?);
+
+    // A write beyond `ulimit -f` must fail with an error, where SIGXFSZ would kill the process.
     let too_large = SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw());
     if inherited::was_ignored(too_large) == Some(true) {
         return Ok(());

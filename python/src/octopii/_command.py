@@ -144,6 +144,9 @@ class Command:
                 text = line.decode(errors="replace")
                 if text.startswith(_WARNING):
                     log.warning("%s", text.removeprefix(_WARNING))
+                elif not text.startswith(("octopii: ", "{")):
+                    # ssh can show a link that the user must open.
+                    log.warning("%s", text)
 
 
 def _parse(line: bytes) -> dict[str, Any]:

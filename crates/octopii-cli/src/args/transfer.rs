@@ -202,9 +202,10 @@ pub(crate) struct TransferArgs {
     /// you a question
     #[arg(long, value_name = "TIME", value_parser = parse::duration, help_heading = SPEED)]
     pub(crate) timeout: Option<Duration>,
-    /// Maximum number of consecutive attempts to resume after a lost connection
-    #[arg(long, value_name = "N", default_value_t = 5, help_heading = SPEED)]
-    pub(crate) retries: u32,
+    /// Maximum number of consecutive attempts to resume after a lost connection. By default, there
+    /// are five, and a lost ssh host is tried for two minutes
+    #[arg(long, value_name = "N", help_heading = SPEED)]
+    pub(crate) retries: Option<u32>,
     /// Transfer a file from its beginning, even if the receiver has part of it from an interrupted
     /// transfer. This option does not apply to directories
     #[arg(long, overrides_with = "resume", help_heading = SPEED)]

@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use octopii::transfer::display_text;
-use octopii_ssh::internal::WARNING;
 pub(crate) use octopii_ssh::internal::paths::ADVICE;
+use octopii_ssh::internal::{OWN_LINE, WARNING};
 use parking_lot::{Condvar, Mutex};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -41,6 +41,9 @@ pub(crate) const QUIET_FILTER: &str = "error,openraft=off,octopii::node=off";
 /// Whether the peers are hosts behind ssh. Their warnings arrive through ssh too, and there with
 /// the name of the login.
 pub(crate) static HAS_LOGIN: AtomicBool = AtomicBool::new(false);
+
+/// Whether this process runs on an ssh host.
+pub(crate) static IS_ON_HOST: AtomicBool = AtomicBool::new(false);
 
 /// Whether this process is the source host of `send --from`.
 pub(crate) static IS_SOURCE_HOST: AtomicBool = AtomicBool::new(false);
@@ -114,6 +117,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for L
             return text.map_or(Ok(()), |text| write!(line, "{WARNING}{text}"));
         }
         if !is_advice {
+            if IS_ON_HOST.load(Ordering::Relaxed) {
+                line.write_str(OWN_LINE)?;
+            }
             return tracing_subscriber::fmt::format()
                 .with_target(false)
                 .format_event(cx, line, event);

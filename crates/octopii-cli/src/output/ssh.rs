@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use octopii_ssh::internal::{Event, EventCallback, FileDigest};
+use octopii_ssh::internal::{Event, EventCallback, FileDigest, WARNING};
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -53,11 +53,14 @@ fn print(output: Output, uploads: &ProgramUploadBars, event: Event<'_>) {
             STDERR.drain(SHORT_WAIT);
         }
         Event::QuestionClosed => super::screen::end_question(),
-        Event::Prompt(line) if output.interactive() => STDERR.line(line),
         Event::Silent { login } if !output.is_quiet() => {
             tracing::warn!(target: ADVICE, "still waiting for an answer from {login}");
         }
-        Event::Prompt(_) | Event::Silent { .. } => {}
+        Event::Silent { .. } => {}
+        Event::Outage { login, limit } => STDERR.line(format_args!(
+            "{WARNING}{login} is unreachable: logging in again for up to {} s",
+            limit.as_secs()
+        )),
         Event::Uploading { login, binary, size } => print_upload(output, login, binary, size),
         Event::UploadProgress { login, sent, size } => uploads.show(login, sent, size),
         Event::UploadEnded { login } => uploads.clear(login),
@@ -80,10 +83,7 @@ fn print(output: Output, uploads: &ProgramUploadBars, event: Event<'_>) {
 }
 
 fn print_upload(output: Output, login: &str, binary: FileDigest, size: u64) {
-    let mut amount = bytes(binary.size);
-    if size != binary.size {
-        amount = format!("{amount}, compressed to {}", bytes(size));
-    }
+    let amount = bytes(size);
     let object = json!({
         "event": "upload",
         "host": login,

@@ -276,7 +276,13 @@ fn failed(output: &Output, code: i32, expected: &str) {
     // Ignore warnings about a busy machine, the events of a node, and the parts that the error sums
     // up.
     let asides = ["WARN", "octopii: warning: ", " event=", "octopii: failed: ", "rsync error: "];
-    let mut lines = all.lines().filter(|line| !asides.iter().any(|aside| line.contains(aside)));
+    // A host's own words appear at once, and again in the error that they explain.
+    let is_quoted = |line: &str| {
+        let is_own = line.starts_with("octopii: ") || line.starts_with("rsync: ");
+        !is_own && line.split_once(": ").is_some_and(|(_, words)| all.matches(words).count() > 1)
+    };
+    let is_aside = |line: &str| asides.iter().any(|aside| line.contains(aside)) || is_quoted(line);
+    let mut lines = all.lines().filter(|line| !is_aside(line));
     let line = lines.next().unwrap_or_default();
     assert!(line.contains(expected), "{expected:?} is not in {line:?}: {all}");
     assert_eq!(lines.next(), None, "more than one line: {all}");

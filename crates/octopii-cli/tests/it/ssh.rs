@@ -40,6 +40,7 @@ mod rsync;
 mod several_hosts;
 mod starting;
 mod stopping;
+mod surroundings;
 mod telling;
 mod uploading;
 mod versions;
@@ -291,7 +292,7 @@ fn paths_pass_no_shell_and_login_scripts_can_print() {
             .output()
             .unwrap();
         succeeded(&sent);
-        assert!(!stderr(&sent).contains("mail") && !stdout(&sent).contains("Welcome"));
+        assert!(stderr(&sent).contains("mail") && !stdout(&sent).contains("Welcome"));
         assert_eq!(
             scene.text(Path::new("hosts/ann@web1").join(OsStr::from_bytes(dir)).join("index.html")),
             "index"

@@ -196,6 +196,7 @@ fn plan_login(
         transport: transport()?,
         data_port: data_port()?,
         retries: sender.retries,
+        patience: ssh::REBOOT_TIME,
         is_watch: false,
         is_stream: false,
         revisits_hosts: false,

@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::event::{Event, EventCallback};
 use crate::login::authority::{SessionAuthority, node_id};
 use crate::login::backoff::{LONGEST_PAUSE, LOST_DELAY, LoginBackoff};
+use crate::login::history::LoginHistory;
 use crate::login::{IdleLogin, LoginManager, SessionPlan};
 use crate::machine::login::LoginProcess;
 use crate::paths::address::HostPath;
@@ -34,6 +35,7 @@ pub struct LoginBroker {
     /// Number of consecutive logins to the source host that have failed, or were lost soon.
     failures: u32,
     backoff: LoginBackoff,
+    history: LoginHistory,
     terms: watch::Sender<DestinationTerms>,
     /// For each destination, the queue of its task.
     login_requests: Arc<[mpsc::Sender<PendingLogin>]>,
@@ -104,6 +106,7 @@ impl LoginBroker {
             login: None,
             failures: 0,
             backoff: LoginBackoff::default(),
+            history: LoginHistory::default(),
             terms,
             login_requests: login_requests.into(),
             destinations,
@@ -123,7 +126,7 @@ impl LoginBroker {
     pub fn connect(&mut self) -> BoxFuture<'_, Result<DuplexStream, Error>> {
         Box::pin(async move {
             let IdleLogin { process, mut channel, settings } =
-                self.logins.reach(&self.source).await?;
+                self.logins.reach(&self.source, &mut self.history).await?;
             let name = settings.host_name.unwrap_or_else(|| self.source.host.clone());
             self.terms.send_modify(|terms| terms.source_name = name);
 

@@ -17,6 +17,7 @@ use super::message::{GrantedLogin, LoginRequest};
 use crate::error::Error;
 use crate::event::{Event, EventCallback};
 use crate::login::backoff::{LOST_DELAY, LoginBackoff};
+use crate::login::history::LoginHistory;
 use crate::login::{IdleLogin, Login, LoginManager, SessionPlan};
 use crate::machine::login::LoginProcess;
 use crate::paths::address::HostPath;
@@ -49,6 +50,7 @@ pub(super) struct DestinationLogins {
     /// Whether a remote side has run there.
     was_reached: bool,
     backoff: LoginBackoff,
+    history: LoginHistory,
     /// The earliest time for a further login, however often the source host asks.
     next_login: Instant,
     /// For each permit, the number of entries that the earlier remote sides have removed.
@@ -77,6 +79,7 @@ impl DestinationLogins {
             terms,
             was_reached: false,
             backoff: LoginBackoff::default(),
+            history: LoginHistory::default(),
             next_login: Instant::now(),
             removed: Vec::new(),
         }
@@ -103,7 +106,7 @@ impl DestinationLogins {
 
     /// Logs in before the source host asks, so that both logins take their time together.
     async fn serve_first(&mut self, login_requests: &mut mpsc::Receiver<PendingLogin>) {
-        let reaching = self.logins.reach(&self.target);
+        let reaching = self.logins.reach(&self.target, &mut self.history);
         let Some(mut first) = until_end(self.terms.clone(), reaching).await else { return };
         let pending = tokio::select! {
             pending = login_requests.recv() => pending,
@@ -194,7 +197,7 @@ impl DestinationLogins {
     }
 
     async fn log_in(
-        &self,
+        &mut self,
         first: Option<Result<IdleLogin, Error>>,
         login_request: &LoginRequest,
     ) -> Result<Login, Error> {
@@ -202,7 +205,7 @@ impl DestinationLogins {
         let request = self.request_for(login_request)?;
         let waiting = match first {
             Some(first) => first?,
-            None => self.logins.reach(&self.target).await?,
+            None => self.logins.reach(&self.target, &mut self.history).await?,
         };
         self.logins.ask(&self.target, waiting, request, &[]).await
     }

@@ -9,7 +9,7 @@ use octopii_transport::internal::Backoff;
 pub(crate) const LOST_DELAY: Duration = Duration::from_secs(5);
 
 /// Ctrl-C also ends ssh. The first pause lets the command notice the signal first.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
+pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(250);
 
 pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 

@@ -48,18 +48,20 @@ pub async fn complete_path(program: OsString, typed: &HostPath) -> io::Result<Ve
     let login = typed.login();
     let program =
         SshCommand::new(LoginOptions { line: program, may_forward: false, connect_timeout: None });
-    let settings = program.settings(&login).unwrap_or_default();
+    let silent: EventCallback = Arc::new(|_| {});
+    let settings =
+        timeout(LIST_TIMEOUT, program.settings(&login, &silent)).await?.unwrap_or_default();
     let is_paused =
         pauses::is_paused(&login) || settings.proxy.as_deref().is_some_and(pauses::is_paused);
-    if is_paused && !program.has_shared_connection(&login) {
+    if is_paused && !timeout(LIST_TIMEOUT, program.has_shared_connection(&login)).await? {
         return Err(io::Error::other("a login there has just failed"));
     }
 
-    let silent: EventCallback = Arc::new(|_| {});
     let command = LoginCommand {
         login: &login,
         words: &["/bin/sh".to_owned()],
         questions: QuestionRoute::Refused,
+        may_share: true,
         settings: &settings,
         events: &silent,
     };

@@ -25,7 +25,7 @@ const FIRST_TURN: Duration = Duration::from_secs(3);
 const LONGEST_TURN: Duration = Duration::from_secs(12);
 
 /// One queue for each host that ssh connects to directly. All others can share a jump host, so they
-/// share the queue without a name.
+/// share the queue without a name. So do those that share a security key.
 pub(super) struct LoginQueues {
     by_server: Mutex<BTreeMap<Option<String>, Arc<LoginQueue>>>,
     may_ask: bool,
@@ -81,7 +81,8 @@ impl LoginQueues {
     /// Waits until a login to a host with these settings may begin.
     pub(super) async fn enter(&self, host: &SshHostConfig) -> QueuedLogin {
         let before_all = self.wait_for_agent(host).await;
-        let server = if host.is_direct { host.host_name.clone() } else { None };
+        let has_own_queue = host.is_direct && !(self.may_ask && host.has_security_key);
+        let server = if has_own_queue { host.host_name.clone() } else { None };
         let new_queue = || Arc::new(LoginQueue::new(self.may_ask));
         let queue = Arc::clone(self.by_server.lock().entry(server).or_insert_with(new_queue));
 
@@ -292,6 +293,18 @@ mod tests {
         assert_eq!(last_start(queues(), behind_jump_host, asking).await, 16 * 20);
         assert_eq!(last_start(queues(), behind_jump_host, silent(1)).await, 2);
         assert_eq!(last_start(queues(), behind_jump_host, silent(130)).await, 6, "dead hosts");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hosts_take_turns_at_a_security_key() {
+        let host = |n| SshHostConfig {
+            host_name: Some(format!("web{n}")),
+            is_direct: true,
+            has_security_key: true,
+            ..SshHostConfig::default()
+        };
+        let touched = Login { seconds: 5, asks: true };
+        assert_eq!(last_start(LoginQueues::new(true), host, touched).await, 16 * 5);
     }
 
     #[tokio::test(start_paused = true)]

@@ -26,8 +26,12 @@ impl LoginProgram for BusyTerminal {
         })
     }
 
-    fn settings(&self, _: &str) -> Option<SshHostConfig> {
-        None
+    fn settings<'a>(
+        &'a self,
+        _: &'a str,
+        _: &'a EventCallback,
+    ) -> BoxFuture<'a, Option<SshHostConfig>> {
+        Box::pin(async { None })
     }
 
     fn until_stopped(&self) -> BoxFuture<'_, ()> {
@@ -65,6 +69,7 @@ fn plan() -> SessionPlan {
         transport: Transport::Auto,
         data_port: 0,
         retries: 0,
+        patience: Duration::ZERO,
         is_watch: false,
         is_stream: false,
         revisits_hosts: false,
@@ -77,8 +82,14 @@ async fn login_that_never_gets_the_terminal_ends_and_names_that_cause() {
     let manager =
         LoginManager { program: terminal.clone(), ..LoginManager::new(&plan(), Arc::new(|_| {})) };
 
-    let outcome = manager.log_in("web1", "true", &SshHostConfig::default()).await;
-    let error = outcome.err().unwrap().to_string();
+    let target = LoginTarget {
+        login: "web1",
+        settings: &SshHostConfig::default(),
+        may_share: true,
+        questions: QuestionRoute::Direct,
+    };
+    let outcome = manager.log_in(target, "true").await;
+    let error = outcome.err().unwrap().failure.to_string();
     assert!(error.contains("waited too long for the terminal"), "{error}");
     assert_eq!(terminal.logins.load(Relaxed), 4);
 }

@@ -1,11 +1,14 @@
-//! Passes the questions of several ssh processes to one terminal, one at a time.
+//! Passes the questions of ssh to the terminal, one at a time and in order with its messages.
 //!
-//! Each ssh gets a symlink to this program as its `SSH_ASKPASS`, and so does the ssh for its jump
-//! host. That *helper* connects to a socket beside the symlink, waits for its turn, and asks the
-//! user. The answer never passes the command.
+//! Each ssh gets this program as its `SSH_ASKPASS`, and so does the ssh for its jump host. That
+//! *helper* connects to a socket of its login, waits for its turn, and asks the user. The answer
+//! never passes the command.
 //!
-//! ssh takes a helper that fails for an empty password, and sends that to the server. A helper
-//! without an answer therefore ends its ssh.
+//! ssh takes a helper that fails for an empty password, and sends that to the server. A helper that
+//! cannot ask therefore ends its ssh.
+//!
+//! A shared connection can outlive the command, and ask whether another ssh may use it. The helper
+//! needs no command for that: it starts the program that ssh would have started.
 //!
 //! If `-e` names another program than `ssh`, its questions can appear together. A login that could
 //! be asking out of sight, through the agent or after a message of ssh, gets at least a minute on a
@@ -18,62 +21,86 @@ use std::ffi::OsString;
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::symlink;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
-use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
 use super::login::SshHostConfig;
+use super::questions::has_terminal;
 use crate::private_dir::private_dir;
 
-/// Names in the directory of a login. The program knows by the first that it is the helper.
-const HELPER: &str = "octopii-askpass";
-const SOCKET: &str = "turn";
+/// Variable with the socket of a login. If it is empty, the first question ends the login.
+const SOCKET: &str = "OCTOPII_ASKPASS_SOCKET";
 
-/// Variable with the askpass program that the user wants in place of the terminal.
+/// Variables with the askpass program that ssh could use by itself, and with whether it would
+/// prefer that to the terminal.
 const USERS_PROGRAM: &str = "OCTOPII_USERS_ASKPASS";
+const PREFERS_PROGRAM: &str = "OCTOPII_PREFERS_ASKPASS";
+
+/// Where builds of OpenSSH expect their askpass program.
+const DEFAULT_PROGRAMS: [&str; 5] = [
+    "/usr/bin/ssh-askpass",
+    "/usr/libexec/openssh/ssh-askpass",
+    "/usr/lib/ssh/ssh-askpass",
+    "/usr/libexec/ssh/ssh-askpass",
+    "/usr/X11R6/bin/ssh-askpass",
+];
+
+/// The path at the first login. After an upgrade, the system would name a deleted file.
+static OWN_PROGRAM: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
+    let path = std::env::current_exe().ok()?;
+    // Behind an explicit loader, that is the loader.
+    let is_own = !path.file_name()?.as_encoded_bytes().starts_with(b"ld");
+    is_own.then_some(path)
+});
 
 /// Time for a helper to restore the terminal.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The directory with the helper of one login. Unless it [listens](Self::listen), the first
-/// question ends the login.
-pub(super) struct AskpassDir(TempDir);
-
 /// A helper with a question.
 pub(super) struct WaitingHelper(UnixStream);
 
-impl AskpassDir {
-    pub(super) fn create() -> io::Result<Self> {
-        let dir = private_dir()?;
-        symlink(own_program()?, dir.path().join(HELPER))?;
-        Ok(Self(dir))
-    }
+/// What ssh would do with the user's variables.
+struct UsersAskpass {
+    is_allowed: bool,
+    is_preferred: bool,
+}
 
-    pub(super) fn listen(&self) -> io::Result<UnixListener> {
-        UnixListener::bind(self.0.path().join(SOCKET))
-    }
+/// Returns whether the helper can ask as ssh would. That can change while a command runs.
+pub(crate) fn is_usable() -> bool {
+    // Only ssh knows the path of its default program.
+    let needs_default =
+        UsersAskpass::read().is_preferred && std::env::var_os("SSH_ASKPASS").is_none();
+    has_terminal() && !needs_default && own_program().is_ok() && private_dir().is_ok()
+}
 
-    /// Makes `ssh` and the programs below it use the helper.
-    pub(super) fn apply(&self, ssh: &mut Command, settings: &SshHostConfig) {
-        match users_program() {
-            Some(program) => ssh.env(USERS_PROGRAM, program),
-            None => ssh.env_remove(USERS_PROGRAM),
-        };
-        ssh.env("SSH_ASKPASS", self.0.path().join(HELPER));
-        ssh.env("SSH_ASKPASS_REQUIRE", "force");
-        if settings.is_old_version && std::env::var_os("DISPLAY").is_none() {
-            // Without this variable, it starts no askpass program.
-            ssh.env("DISPLAY", "none");
-        }
+/// Makes `ssh` and the programs below it use the helper. Without a `socket`, that refuses.
+pub(super) fn apply(
+    ssh: &mut Command,
+    socket: Option<PathBuf>,
+    settings: &SshHostConfig,
+) -> io::Result<()> {
+    let users = UsersAskpass::read();
+    let installed = || DEFAULT_PROGRAMS.into_iter().find(|path| Path::new(path).exists());
+    let program = std::env::var_os("SSH_ASKPASS").or_else(|| installed().map(OsString::from));
+    let program = program.unwrap_or_default();
+    ssh.env(USERS_PROGRAM, if users.is_allowed { program } else { OsString::new() });
+    ssh.env(PREFERS_PROGRAM, users.is_preferred.to_string());
+    ssh.env(SOCKET, socket.unwrap_or_default());
+    ssh.env("SSH_ASKPASS", own_program()?);
+    ssh.env("SSH_ASKPASS_REQUIRE", "force");
+    if settings.is_old_version && !is_set("DISPLAY") {
+        // Without this variable, it starts no askpass program.
+        ssh.env("DISPLAY", "none");
     }
+    Ok(())
 }
 
 impl WaitingHelper {
@@ -81,8 +108,8 @@ impl WaitingHelper {
         Ok(Self(listener.accept().await?.0))
     }
 
-    /// Gives the helper its turn, and waits until it has ended. Cancel-safe.
-    pub(super) async fn ask(&mut self) -> io::Result<()> {
+    /// Gives the helper its turn and the name of its host, and waits until it has ended. Cancel-safe.
+    pub(super) async fn ask(&mut self, login: &str) -> io::Result<()> {
         // The helper of an old ssh is in another session, and cannot open the terminal itself.
         let terminal = open_terminal()?;
         let descriptors = [terminal.as_fd()];
@@ -91,7 +118,8 @@ impl WaitingHelper {
         control.push(SendAncillaryMessage::ScmRights(&descriptors));
 
         // An error means that the helper has ended.
-        if sendmsg(&self.0, &[IoSlice::new(&[0])], &mut control, SendFlags::empty()).is_ok() {
+        let name = [IoSlice::new(login.as_bytes())];
+        if sendmsg(&self.0, &name, &mut control, SendFlags::empty()).is_ok() {
             self.until_ended().await;
         }
         Ok(())
@@ -113,12 +141,10 @@ impl WaitingHelper {
     }
 }
 
-/// On Linux, the result stays valid if the file is replaced.
-fn own_program() -> io::Result<PathBuf> {
-    match std::fs::canonicalize("/proc/self") {
-        Ok(process) => Ok(process.join("exe")),
-        Err(_) => std::env::current_exe(),
-    }
+/// ssh could not follow `/proc/PID/exe` if this program has capabilities.
+fn own_program() -> io::Result<&'static PathBuf> {
+    let path = OWN_PROGRAM.as_ref().filter(|path| path.is_file());
+    path.ok_or_else(|| io::Error::other("the file of this program is gone"))
 }
 
 fn open_terminal() -> io::Result<OwnedFd> {
@@ -126,10 +152,19 @@ fn open_terminal() -> io::Result<OwnedFd> {
     Ok(rustix::fs::open("/dev/tty", flags, Mode::empty())?)
 }
 
-/// Returns the askpass program that ssh itself would prefer to the terminal.
-fn users_program() -> Option<OsString> {
-    let has_screen = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|it| std::env::var_os(it).is_some());
-    let requirement = std::env::var("SSH_ASKPASS_REQUIRE").ok()?.to_lowercase();
-    let is_preferred = requirement == "force" || (requirement == "prefer" && has_screen);
-    is_preferred.then(|| std::env::var_os("SSH_ASKPASS").unwrap_or("ssh-askpass".into()))
+impl UsersAskpass {
+    fn read() -> Self {
+        let has_screen = is_set("DISPLAY") || is_set("WAYLAND_DISPLAY");
+        let requirement = std::env::var("SSH_ASKPASS_REQUIRE").unwrap_or_default();
+        match requirement.to_lowercase().as_str() {
+            "force" => Self { is_allowed: true, is_preferred: true },
+            "prefer" => Self { is_allowed: has_screen, is_preferred: has_screen },
+            "never" => Self { is_allowed: false, is_preferred: false },
+            _ => Self { is_allowed: has_screen, is_preferred: false },
+        }
+    }
+}
+
+fn is_set(variable: &str) -> bool {
+    std::env::var_os(variable).is_some_and(|value| !value.is_empty())
 }

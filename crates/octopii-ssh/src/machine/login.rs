@@ -19,8 +19,17 @@ pub trait LoginProgram: Send + Sync {
     /// Begins a login. Its streams stay silent until the command runs.
     fn start(&self, command: LoginCommand<'_>) -> io::Result<LoginStreams>;
 
-    /// Returns what the program knows about `[user@]host`. Connects to nothing. Blocks.
-    fn settings(&self, login: &str) -> Option<SshHostConfig>;
+    /// Returns what the program knows about `[user@]host`. Connects to nothing. Cancel-safe.
+    fn settings<'a>(
+        &'a self,
+        login: &'a str,
+        events: &'a EventCallback,
+    ) -> BoxFuture<'a, Option<SshHostConfig>>;
+
+    /// Returns whether a shared connection is open that a login would pass. Cancel-safe.
+    fn is_sharing<'a>(&'a self, _login: &'a str, _: &'a SshHostConfig) -> BoxFuture<'a, bool> {
+        Box::pin(async { false })
+    }
 
     /// Waits until the questions that are open or waiting now have had their turn.
     fn until_terminal_is_free(&self) -> BoxFuture<'_, ()> {
@@ -33,9 +42,6 @@ pub trait LoginProgram: Send + Sync {
 
 /// A running login. Dropping it ends the login.
 pub trait LoginProcess: Send + Sync {
-    /// Reports the messages so far and all later ones, or stops reporting them.
-    fn show_messages(&self, _are_shown: bool) {}
-
     /// Records that the command runs on the host. No question follows, and the messages so far,
     /// such as a banner, explain no later error.
     fn note_logged_in(&mut self) {}
@@ -70,7 +76,7 @@ pub enum Question {
 pub(crate) enum QuestionRoute {
     /// The program asks as it likes.
     Direct,
-    /// Each question waits until no other login has one on the terminal.
+    /// Each question names its host, and waits until no other login is using the terminal.
     InTurn,
     /// A question ends the login.
     Refused,
@@ -94,6 +100,8 @@ pub struct LoginCommand<'a> {
     pub login: &'a str,
     pub(crate) words: &'a [String],
     pub(crate) questions: QuestionRoute,
+    /// Whether the login may use a connection that ssh shares.
+    pub(crate) may_share: bool,
     pub(crate) settings: &'a SshHostConfig,
     pub(crate) events: &'a EventCallback,
 }
@@ -119,12 +127,18 @@ pub struct SshHostConfig {
     pub is_direct: bool,
     /// The jump host or the proxy command.
     pub proxy: Option<String>,
+    /// The jump hosts, with commas between them.
+    pub jump_hosts: Option<String>,
     /// The user's `ConnectTimeout`.
     pub connect_timeout: Option<Duration>,
+    /// The settings that would keep our command from running, with the values that turn them off.
+    pub overrides: Vec<(&'static str, &'static str)>,
     /// Whether the program is OpenSSH 8.4 or older.
     pub is_old_version: bool,
     /// Whether a key that needs its passphrase goes to the agent, so that no later login asks.
     pub adds_keys_to_agent: bool,
+    /// Whether ssh may ask for the touch of a FIDO key, which serves one login at a time.
+    pub has_security_key: bool,
     /// Whether the program is known to print its errors.
     pub prints_errors: bool,
     /// Whether the program is known to encrypt its connection.
@@ -173,6 +187,18 @@ impl LoginExit {
     /// killed.
     pub(crate) fn is_lost(&self) -> bool {
         matches!(self.code(), None | Some(255))
+    }
+
+    /// Returns whether the program has named a cause that says nothing about the user. Repeating
+    /// any other failure can lock the user out.
+    pub(crate) fn is_outage(&self) -> bool {
+        foreign_messages::is_outage(&self.messages)
+    }
+
+    /// Returns whether a signal has ended the program.
+    pub(crate) fn is_killed(&self) -> bool {
+        self.status.is_some_and(|status| status.code().is_none())
+            || foreign_messages::is_killed(&self.messages)
     }
 
     /// Returns whether the server has refused the user, or the user the server.

@@ -14,7 +14,7 @@ pub(crate) fn has_terminal() -> bool {
 }
 
 /// Returns whether there is a terminal or a screen for questions.
-pub(super) fn can_reach_person() -> bool {
+pub(crate) fn can_reach_person() -> bool {
     let screens = ["SSH_ASKPASS", "DISPLAY", "WAYLAND_DISPLAY"].map(std::env::var_os);
     screens.iter().any(Option::is_some) || has_terminal()
 }
@@ -46,6 +46,10 @@ pub(super) fn process_tree(login: u32) -> io::Result<Vec<u32>> {
         }
     }
     Err(io::Error::other("the login has too many processes"))
+}
+
+pub(super) fn is_ssh(pid: u32) -> bool {
+    fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"ssh\n")
 }
 
 /// Returns whether a process listens on a Unix socket, as ssh does when it shares its connection.

@@ -1,5 +1,6 @@
 //! The ssh program.
 
+mod config;
 mod dialogue;
 mod messages;
 mod output;
@@ -11,7 +12,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
@@ -23,12 +24,13 @@ use tokio::time::timeout;
 use self::dialogue::{Dialogue, HelperState, QuestionRelay, TerminalTurns};
 use self::messages::SshMessages;
 use self::output::SharedOutput;
-use super::askpass::AskpassDir;
+use super::askpass;
 use super::login::{
     DropEvidence, LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams,
     Question, QuestionRoute, SshHostConfig,
 };
 use super::{questions, resources};
+use crate::event::EventCallback;
 use crate::protocol::channel;
 use crate::signals::inherited::command_with_inherited_signals;
 
@@ -36,8 +38,8 @@ use crate::signals::inherited::command_with_inherited_signals;
 pub const TICKET_VARIABLE: &str = "OCTOPII_TICKET";
 
 /// Turn off the settings for interactive logins, as scp does.
-const OPENSSH_OPTIONS: [&str; 5] =
-    ["-T", "-x", "-oClearAllForwardings=yes", "-oPermitLocalCommand=no", "-oRemoteCommand=none"];
+const OPENSSH_OPTIONS: [&str; 4] =
+    ["-T", "-x", "-oClearAllForwardings=yes", "-oPermitLocalCommand=no"];
 
 /// OpenSSH refuses a much longer `ConnectTimeout`. The system gives up far earlier.
 const MAX_CONNECT_SECONDS: f64 = 86_400.0;
@@ -80,8 +82,6 @@ struct SshProcess {
     terminal: Arc<TerminalTurns>,
     /// Dropping this ends the [`Dialogue`].
     dialogue: Option<oneshot::Sender<()>>,
-    /// Present if each question is to end the login.
-    _refusal: Option<AskpassDir>,
 }
 
 /// Returns whether the command `line` has the options of OpenSSH.
@@ -90,20 +90,39 @@ pub(crate) fn is_openssh(line: &OsStr) -> bool {
     first.is_some_and(|first| Path::new(&first).file_name() == Some("ssh".as_ref()))
 }
 
+/// Returns the command that ssh would run for its `jump_hosts`, with a new connection to each. ssh
+/// itself passes only its file of settings on to that command.
+fn unshared_proxy(line: &str, jump_hosts: &str) -> Option<String> {
+    // Only a shell can expand these.
+    let typed = shlex::split(line).filter(|_| !line.contains(['$', '~', '`']))?;
+    let mut words = vec![typed.first()?.clone()];
+    if let Some(at) = typed.iter().position(|word| word.starts_with("-F")) {
+        let len = if typed[at] == "-F" { 2 } else { 1 };
+        words.extend_from_slice(typed.get(at..at + len)?);
+    }
+
+    let (earlier, last) = jump_hosts.rsplit_once(',').unwrap_or(("", jump_hosts));
+    if !earlier.is_empty() {
+        words.push(format!("-oProxyCommand={}", unshared_proxy(line, earlier)?));
+    }
+    words.extend(["-S".to_owned(), "none".to_owned(), format!("ssh://{last}")]);
+    let command = shlex::try_join(words.iter().map(String::as_str)).ok()?;
+    Some(format!("{} -W '[%h]:%p'", command.replace('%', "%%")))
+}
+
 impl LoginProgram for SshCommand {
     fn start(&self, command: LoginCommand<'_>) -> io::Result<LoginStreams> {
-        let LoginCommand { login, words, questions, settings, events } = command;
+        let LoginCommand { login, words, questions, settings, events, .. } = command;
         let relay = (questions == QuestionRoute::InTurn).then(QuestionRelay::open).transpose()?;
-        let refusal = (questions == QuestionRoute::Refused).then(AskpassDir::create).transpose()?;
-        let askpass = relay.as_ref().map(|relay| &relay.dir).or(refusal.as_ref());
+        let has_helper = questions != QuestionRoute::Direct;
 
         // An old ssh uses an askpass program only if it has no terminal.
-        let mut ssh = self.command(askpass.is_some() && settings.is_old_version);
-        if let Some(askpass) = askpass {
-            askpass.apply(&mut ssh, settings);
+        let mut ssh = self.command(has_helper && settings.is_old_version);
+        if has_helper {
+            askpass::apply(&mut ssh, relay.as_ref().map(QuestionRelay::socket), settings)?;
         }
         if is_openssh(&self.options.line) {
-            self.add_options(&mut ssh, questions, settings);
+            self.add_options(&mut ssh, command);
         }
         ssh.arg(login).args(words);
         ssh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -123,6 +142,7 @@ impl LoginProgram for SshCommand {
         let helpers = Arc::default();
         let dialogue = Dialogue {
             pid,
+            login: login.to_owned(),
             relay,
             terminal: Arc::clone(&self.terminal),
             helpers: Arc::clone(&helpers),
@@ -144,7 +164,6 @@ impl LoginProgram for SshCommand {
             helpers,
             terminal: Arc::clone(&self.terminal),
             dialogue: questions::can_reach_person().then(|| self.begin(dialogue)),
-            _refusal: refusal,
         });
         Ok(LoginStreams { stdin: Box::new(stdin), stdout: Box::new(stdout), process })
     }
@@ -159,21 +178,42 @@ impl LoginProgram for SshCommand {
         })
     }
 
+    fn is_sharing<'a>(
+        &'a self,
+        login: &'a str,
+        settings: &'a SshHostConfig,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let jump_hosts = settings.jump_hosts.iter().flat_map(|hosts| hosts.split(','));
+            let mut servers = jump_hosts.map(|host| format!("ssh://{host}")).collect::<Vec<_>>();
+            servers.push(login.to_owned());
+            // Other programs have no settings.
+            settings.host_name.is_some()
+                && join_all(servers.iter().map(|it| self.has_shared_connection(it)))
+                    .await
+                    .contains(&true)
+        })
+    }
+
     fn until_terminal_is_free(&self) -> BoxFuture<'_, ()> {
         Box::pin(async { drop(self.terminal.turn.lock().await) })
     }
 
-    fn settings(&self, login: &str) -> Option<SshHostConfig> {
-        if !is_openssh(&self.options.line) {
-            return None;
-        }
-        let mut ssh = self.command(false);
-        let printed = ssh.args(["-G", login]).stdin(Stdio::null()).output().ok()?.stdout;
-        let mut settings = SshHostConfig::parse(&String::from_utf8_lossy(&printed));
-        // Older versions of HPN-SSH do not print this option. It works only on the command line.
-        let line = self.options.line.to_string_lossy().to_lowercase();
-        settings.encrypts &= !line.contains("noneswitch");
-        Some(settings)
+    fn settings<'a>(
+        &'a self,
+        login: &'a str,
+        events: &'a EventCallback,
+    ) -> BoxFuture<'a, Option<SshHostConfig>> {
+        Box::pin(async move {
+            if !is_openssh(&self.options.line) {
+                return None;
+            }
+            let mut settings = config::read(self.command(false), login, events).await.ok()?;
+            // Older versions of HPN-SSH do not print this option. It works only on the command line.
+            let line = self.options.line.to_string_lossy().to_lowercase();
+            settings.encrypts &= !line.contains("noneswitch");
+            Some(settings)
+        })
     }
 }
 
@@ -182,11 +222,13 @@ impl SshCommand {
         Self { options, running: watch::Sender::default(), terminal: Arc::default() }
     }
 
-    /// Returns whether OpenSSH has a running connection that it would share. Blocks.
-    pub(crate) fn has_shared_connection(&self, login: &str) -> bool {
-        let mut ssh = self.command(false);
-        let checked = ssh.args(["-O", "check", login]).stdin(Stdio::null()).output();
-        checked.is_ok_and(|output| output.status.success())
+    /// Returns whether OpenSSH has a running connection that it would share. Cancel-safe.
+    pub(crate) async fn has_shared_connection(&self, login: &str) -> bool {
+        let mut ssh = Command::from(self.command(false));
+        ssh.args(["-O", "check", login]).kill_on_drop(true);
+        let checking =
+            ssh.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
+        checking.await.is_ok_and(|status| status.success())
     }
 
     fn command(&self, has_own_session: bool) -> std::process::Command {
@@ -199,13 +241,17 @@ impl SshCommand {
         command
     }
 
-    fn add_options(
-        &self,
-        ssh: &mut std::process::Command,
-        questions: QuestionRoute,
-        settings: &SshHostConfig,
-    ) {
+    fn add_options(&self, ssh: &mut std::process::Command, command: LoginCommand<'_>) {
+        let LoginCommand { questions, may_share, settings, .. } = command;
         ssh.args(OPENSSH_OPTIONS);
+        ssh.args(settings.overrides.iter().map(|(key, value)| format!("-o{key}={value}")));
+        if !may_share {
+            // Unlike -o, this also replaces an earlier option.
+            ssh.args(["-S", "none"]);
+            let line = self.options.line.to_string_lossy();
+            let proxy = settings.jump_hosts.as_ref().and_then(|hosts| unshared_proxy(&line, hosts));
+            ssh.args(proxy.map(|proxy| format!("-oProxyCommand={proxy}")));
+        }
         if !self.options.may_forward {
             ssh.args(["-a", "-k"]);
         }
@@ -242,38 +288,7 @@ impl SshCommand {
     }
 }
 
-impl SshHostConfig {
-    /// Reads the output of `ssh -G`.
-    fn parse(printed: &str) -> Self {
-        let value = |key| printed.lines().find_map(|line| line.strip_prefix(key));
-        let host_name = value("hostname ");
-        let connect_seconds = value("connecttimeout ").and_then(|time| time.parse().ok());
-        // This misses a jump host behind a forwarded port, or behind a shared connection that was
-        // opened with other options. The host then sends its hole-punching packets to that host.
-        let proxy = ["proxyjump ", "proxycommand "]
-            .into_iter()
-            .find_map(|key| value(key).filter(|proxy| *proxy != "none"));
-        Self {
-            host_name: host_name.map(str::to_owned),
-            persists: value("controlpersist ").is_some_and(|time| time != "no"),
-            is_direct: host_name.is_some() && proxy.is_none(),
-            proxy: proxy.map(|proxy| proxy.replace("%h", host_name.unwrap_or_default())),
-            connect_timeout: connect_seconds.map(Duration::from_secs),
-            // OpenSSH 8.5 has renamed this setting.
-            is_old_version: value("pubkeyacceptedkeytypes ").is_some(),
-            adds_keys_to_agent: value("addkeystoagent ").is_some_and(|it| it != "false"),
-            prints_errors: value("loglevel ").is_some_and(|it| !["SILENT", "QUIET"].contains(&it)),
-            // HPN-SSH can turn its cipher off after the login.
-            encrypts: value("ciphers ").is_some() && value("noneswitch ") != Some("yes"),
-        }
-    }
-}
-
 impl LoginProcess for SshProcess {
-    fn show_messages(&self, are_shown: bool) {
-        self.messages.show(are_shown);
-    }
-
     fn note_logged_in(&mut self) {
         self.is_logged_in = true;
         self.dialogue = None;
@@ -366,13 +381,16 @@ impl Drop for SshProcess {
         let Some(mut child) = self.child.take() else { return };
         let Some(pid) = child.id() else { return };
 
-        // The ssh for a jump host would go on, find no askpass program, and send an empty password.
-        // One that shares its connection has logged in, and can carry the user's other sessions.
+        // The ssh for a jump host would go on, and fail its login there. One that shares its
+        // connection has logged in, and can carry the user's other sessions. Other programs can be
+        // the user's, such as a browser that a proxy command has opened.
         let has_helper = self.questions != QuestionRoute::Direct && !self.is_logged_in;
         let processes = has_helper.then(|| questions::process_tree(pid).ok()).flatten();
         terminate(pid);
         for below in processes.into_iter().flatten().skip(1) {
-            if questions::is_listening(below).is_ok_and(|is_shared| !is_shared) {
+            if questions::is_ssh(below)
+                && questions::is_listening(below).is_ok_and(|is_shared| !is_shared)
+            {
                 terminate(below);
             }
         }
@@ -401,7 +419,6 @@ mod tests {
 
     use super::messages::MAX_LINE;
     use super::*;
-    use crate::event::EventCallback;
     use crate::protocol::message::REMOVED;
 
     /// Runs a script in place of ssh.
@@ -418,8 +435,14 @@ mod tests {
         let events: EventCallback = Arc::new(|_| {});
         let settings = &SshHostConfig::default();
         let questions = QuestionRoute::Direct;
-        let command =
-            LoginCommand { login: "web1", words: &[], questions, settings, events: &events };
+        let command = LoginCommand {
+            login: "web1",
+            words: &[],
+            questions,
+            may_share: true,
+            settings,
+            events: &events,
+        };
         let process = program.start(command).unwrap().process;
         process.end().await
     }
@@ -453,36 +476,22 @@ mod tests {
     }
 
     #[test]
+    fn new_connection_to_a_jump_host_keeps_only_the_file_of_settings() {
+        let proxy = unshared_proxy("ssh -p 2222 -F 'my config'", "ann@gate:22").unwrap();
+        assert_eq!(proxy, "ssh -F 'my config' -S none ssh://ann@gate:22 -W '[%h]:%p'");
+        let proxy = unshared_proxy("ssh", "first,second").unwrap();
+        let inner = "-oProxyCommand=ssh -S none ssh://first -W '[%%h]:%%p'";
+        let words = ["ssh", inner, "-S", "none", "ssh://second", "-W", "[%h]:%p"];
+        assert_eq!(shlex::split(&proxy).unwrap(), words);
+    }
+
+    #[test]
     fn openssh_is_recognized_as_the_shell_reads_the_line() {
         for line in ["ssh", " /usr/bin/ssh -p 22", "'/opt/my tools/ssh' -4", r#""$HOME/ssh""#] {
             assert!(is_openssh(line.as_ref()), "{line}");
         }
         for line in ["", "sshpass -e ssh", "'/opt/ssh tools/login'", "'ssh"] {
             assert!(!is_openssh(line.as_ref()), "{line}");
-        }
-    }
-
-    #[test]
-    fn only_a_program_that_lists_its_ciphers_is_known_to_encrypt() {
-        for (printed, encrypts) in [
-            ("hostname web1\nciphers aes128-ctr\n", true),
-            ("ciphers aes128-ctr\nnoneswitch yes\n", false),
-            ("usage: ssh host command\n", false),
-        ] {
-            assert_eq!(SshHostConfig::parse(printed).encrypts, encrypts, "{printed}");
-        }
-    }
-
-    #[test]
-    fn only_a_known_configuration_without_a_proxy_is_direct() {
-        for (printed, is_direct) in [
-            ("user ann\nhostname web1\nproxyusefdpass no\n", true),
-            ("hostname web1\nproxycommand none\n", true),
-            ("hostname web1\nproxyjump gate\n", false),
-            ("hostname web1\nproxycommand nc %h %p\n", false),
-            ("usage: ssh host command\n", false),
-        ] {
-            assert_eq!(SshHostConfig::parse(printed).is_direct, is_direct, "{printed}");
         }
     }
 }

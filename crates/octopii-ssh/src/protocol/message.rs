@@ -36,6 +36,10 @@ pub(crate) const PORT_WAIT: Duration = Duration::from_secs(5);
 /// Begins the lines that the host prints before the first frame.
 pub(crate) const MARKER: &str = "octopii-ssh";
 
+/// Start of each line that the remote side itself prints on standard error. The command shows all
+/// other lines to the user.
+pub const OWN_LINE: &str = "octopii: ";
+
 /// Start of the line for a warning on standard error. The command recognizes the warnings of a host
 /// by it.
 pub const WARNING: &str = "octopii: warning: ";

@@ -26,6 +26,7 @@ use crate::delegation::Delegation;
 use crate::error::Error;
 use crate::event::{Event, EventCallback};
 use crate::login::backoff::{LOST_DELAY, LoginBackoff};
+use crate::login::history::LoginHistory;
 use crate::login::{Login, LoginManager};
 use crate::machine::login::LoginProcess;
 use crate::node::tunnel::Tunnel;
@@ -104,11 +105,12 @@ impl HostSupervisor {
             Tunnel::new(node.clone(), tunnels.clone(), self.index, *transport, *chooses_first);
         let mut port = self.request.port;
         let mut backoff = LoginBackoff::default();
+        let mut history = LoginHistory::default();
         loop {
             let probe = (!tunnel.is_final && !self.request.tcp).then(ProbeTokens::random);
             let request = Request { port, probe, ..self.request.clone() };
             let logins_before = self.state.borrow().logins;
-            let login = self.log_in(&request, &mut tunnel);
+            let login = self.log_in(&request, &mut tunnel, &mut history);
             let login = self.until(SessionPhase::Finished, Box::pin(login)).await?;
 
             let begun = Instant::now();
@@ -170,9 +172,14 @@ impl HostSupervisor {
         self.until(SessionPhase::Finished, wanted).await
     }
 
-    async fn log_in(&self, request: &Request, tunnel: &mut Tunnel) -> Result<Login, Error> {
+    async fn log_in(
+        &self,
+        request: &Request,
+        tunnel: &mut Tunnel,
+        history: &mut LoginHistory,
+    ) -> Result<Login, Error> {
         match &self.context.login_method {
-            LoginMethod::Own(logins) => logins.start(&self.target, request, tunnel).await,
+            LoginMethod::Own(logins) => logins.start(&self.target, request, tunnel, history).await,
             LoginMethod::ThroughCommand(delegation) => {
                 self.emit(Event::LoggingIn);
                 let is_first = self.addr().is_none();

@@ -1,22 +1,32 @@
 //! The questions of one login, from its start until its command runs.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tempfile::TempDir;
 use tokio::net::UnixListener;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{MutexGuard, Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
 use super::messages::SshMessages;
 use crate::event::{EventCallback, QuestionGuard};
-use crate::machine::askpass::{AskpassDir, WaitingHelper};
+use crate::machine::askpass::WaitingHelper;
 use crate::machine::questions;
+use crate::private_dir::private_dir;
 
 /// Longest wait of a question for the terminal. By default, sshd ends a login after two minutes,
 /// and the user needs some of that time.
 const LONGEST_WAIT: Duration = Duration::from_secs(90);
+
+/// Time after an answer for which a login keeps its turn, unless it ends. A server takes a few
+/// seconds to refuse a password.
+const KEPT_TURN: Duration = Duration::from_secs(10);
+
+/// Name of a login's socket in its directory.
+const SOCKET: &str = "turn";
 
 /// Interval at which a login is examined for a question of its own.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
@@ -24,7 +34,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// The turns of all logins at the terminal.
 #[derive(Default)]
 pub(super) struct TerminalTurns {
-    /// Held by the login whose question is on the terminal.
+    /// Held by a login from its first question to the end of its dialogue.
     pub(super) turn: tokio::sync::Mutex<()>,
     /// Notified when a server has ended a login during its wait. The questions that wait at that
     /// time then give up, because their answers would come too late as well.
@@ -45,13 +55,14 @@ pub(super) struct HelperState {
 
 /// Passes the questions of a login to the terminal.
 pub(super) struct QuestionRelay {
-    pub(super) dir: AskpassDir,
+    dir: TempDir,
     listener: UnixListener,
 }
 
 /// A login that can ask questions.
 pub(super) struct Dialogue {
     pub(super) pid: u32,
+    pub(super) login: String,
     pub(super) relay: Option<QuestionRelay>,
     pub(super) terminal: Arc<TerminalTurns>,
     pub(super) helpers: Arc<Mutex<HelperState>>,
@@ -61,9 +72,13 @@ pub(super) struct Dialogue {
 
 impl QuestionRelay {
     pub(super) fn open() -> io::Result<Self> {
-        let dir = AskpassDir::create()?;
-        let listener = dir.listen()?;
+        let dir = private_dir()?;
+        let listener = UnixListener::bind(dir.path().join(SOCKET))?;
         Ok(Self { dir, listener })
+    }
+
+    pub(super) fn socket(&self) -> PathBuf {
+        self.dir.path().join(SOCKET)
     }
 }
 
@@ -101,38 +116,49 @@ impl Dialogue {
 
     async fn relay_questions(&self, current: &mut Option<WaitingHelper>) -> io::Result<()> {
         let Some(relay) = &self.relay else { return Ok(()) };
+        let mut turn = None;
         loop {
-            let helper = current.insert(WaitingHelper::accept(&relay.listener).await?);
+            let helper = tokio::select! {
+                helper = WaitingHelper::accept(&relay.listener) => current.insert(helper?),
+                () = sleep(KEPT_TURN), if turn.is_some() => {
+                    turn = None;
+                    continue;
+                }
+            };
             self.helpers.lock().is_asking = true;
             self.helpers.lock().has_asked = true;
             self.messages.set_question(None);
 
-            self.ask_in_turn(helper).await?;
+            if turn.is_none() {
+                turn = self.wait_for_turn(helper).await?;
+            }
+            if turn.is_some() {
+                let _question = QuestionGuard::begin(&self.events);
+                helper.ask(&self.login).await?;
+            }
             *current = None;
             self.helpers.lock().is_asking = false;
         }
     }
 
-    /// Returns when the helper has ended. Fails if the question gets no turn in time.
-    async fn ask_in_turn(&self, helper: &mut WaitingHelper) -> io::Result<()> {
+    /// Returns `None` if the helper ends first. Fails if the question gets no turn in time.
+    async fn wait_for_turn(
+        &self,
+        helper: &mut WaitingHelper,
+    ) -> io::Result<Option<MutexGuard<'_, ()>>> {
         let too_late = async {
             self.helpers.lock().has_waited = true;
             // Both results end the wait.
             let _ = timeout(LONGEST_WAIT, self.terminal.expired_login.notified()).await;
         };
-        let _turn = tokio::select! {
+        tokio::select! {
             biased;
-            turn = self.terminal.turn.lock() => turn,
-            () = helper.until_ended() => return Ok(()),
+            turn = self.terminal.turn.lock() => Ok(Some(turn)),
+            () = helper.until_ended() => Ok(None),
             () = too_late => {
                 self.helpers.lock().has_missed_turn = true;
-                return Err(io::ErrorKind::TimedOut.into());
+                Err(io::ErrorKind::TimedOut.into())
             }
-        };
-
-        // They can explain the question.
-        self.messages.show(true);
-        let _question = QuestionGuard::begin(&self.events);
-        helper.ask().await
+        }
     }
 }

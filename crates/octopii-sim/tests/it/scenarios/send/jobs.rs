@@ -221,6 +221,7 @@ fn session_plan(command: &Command, places: &Places) -> SessionPlan {
         is_watch,
         is_stream: false,
         revisits_hosts: false,
+        patience: Duration::ZERO,
     }
 }
 

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use octopii_ssh::internal::{
-    LoginCommand, LoginExit, LoginProcess, LoginProgram, LoginStreams, Question, SshHostConfig,
+    EventCallback, LoginCommand, LoginExit, LoginProcess, LoginProgram, LoginStreams, Question,
+    SshHostConfig,
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::{mpsc, oneshot};
@@ -60,9 +61,15 @@ impl LoginProgram for SimulatedSsh {
         })
     }
 
-    fn settings(&self, login: &str) -> Option<SshHostConfig> {
+    fn settings<'a>(
+        &'a self,
+        login: &'a str,
+        _: &'a EventCallback,
+    ) -> BoxFuture<'a, Option<SshHostConfig>> {
         let host_name = Some(login.to_owned());
-        Some(SshHostConfig { host_name, is_direct: true, ..SshHostConfig::default() })
+        Box::pin(async {
+            Some(SshHostConfig { host_name, is_direct: true, ..SshHostConfig::default() })
+        })
     }
 
     fn until_stopped(&self) -> BoxFuture<'_, ()> {

@@ -1,0 +1,78 @@
+//! Logins after a lost connection: they outlast a reboot, and a shared connection that has died.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::history::LoginHistory;
+use super::{FailedLogin, LoginManager, LoginTarget, StartedScript};
+use crate::error::Error;
+use crate::event::Event;
+use crate::machine::login::{LoginExit, QuestionRoute, SshHostConfig};
+
+/// Pause between the logins to a host that may be rebooting.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(3);
+
+/// Time after which a shared connection counts as dead.
+const SHARED_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl LoginManager {
+    /// Logs in. After a loss, goes on trying while the host may be rebooting.
+    pub(super) async fn outlast_outage(
+        &self,
+        login: &str,
+        command: &str,
+        settings: &SshHostConfig,
+        history: &mut LoginHistory,
+    ) -> Result<StartedScript, Error> {
+        let end = history.end_of_patience(self.patience);
+        let mut is_announced = false;
+        loop {
+            let questions = self.question_route(settings);
+            let target = LoginTarget { login, settings, may_share: true, questions };
+            let outcome = if history.has_worked() && self.is_sharing(target).await {
+                self.log_in_beside_shared(target, command).await
+            } else {
+                self.log_in(target, command).await
+            };
+            match outcome {
+                Err(failed) if failed.is_outage() && Instant::now() < end => {}
+                outcome => return outcome.map_err(|failed| failed.failure),
+            }
+
+            if !std::mem::replace(&mut is_announced, true) {
+                (self.events)(Event::Outage { login, limit: self.patience });
+            }
+            sleep(OUTAGE_PAUSE).await;
+        }
+    }
+
+    async fn is_sharing(&self, target: LoginTarget<'_>) -> bool {
+        let checking = self.program.is_sharing(target.login, target.settings);
+        timeout(SHARED_TIMEOUT, checking).await.unwrap_or(true)
+    }
+
+    /// The shared connection can be the lost one, and would then never answer. But it can also be
+    /// alive, and spare a password that nobody is there to type.
+    async fn log_in_beside_shared(
+        &self,
+        target: LoginTarget<'_>,
+        command: &str,
+    ) -> Result<StartedScript, FailedLogin> {
+        let unattended = LoginTarget { questions: QuestionRoute::Refused, ..target };
+        match self.log_in(LoginTarget { may_share: false, ..unattended }, command).await {
+            Err(failed) if !failed.is_outage() => {}
+            outcome => return outcome,
+        }
+        if let Ok(Ok(started)) = timeout(SHARED_TIMEOUT, self.log_in(unattended, command)).await {
+            return Ok(started);
+        }
+        self.log_in(LoginTarget { may_share: false, ..target }, command).await
+    }
+}
+
+impl FailedLogin {
+    fn is_outage(&self) -> bool {
+        self.failure.is_silence() && self.exit.as_ref().is_none_or(LoginExit::is_outage)
+    }
+}
