@@ -337,14 +337,20 @@ async fn followers_appear_in_the_metrics_and_on_the_page() {
     let page = shown(&user).await;
     assert_eq!(
         (&page["current"], &page["followers"]),
-        (&json!(version.to_string()), &json!([1, 1, 1]))
+        (
+            &json!(version.to_string()),
+            &json!({ "all": 3, "switched": 1, "checked": 0, "failing": 1 })
+        )
     );
     assert!(
         page["errors"][0][0] == "bad" && text(&page["errors"][0][1]).contains("<b>secret</b>"),
         "{page}"
     );
     let page = shown(&cluster.user_with(|token| token.is_read_only = true).await).await;
-    assert_eq!((&page["followers"], &page["errors"]), (&json!([1, 1, 1]), &json!([])));
+    assert_eq!(
+        (&page["followers"], &page["errors"]),
+        (&json!({ "all": 3, "switched": 1, "checked": 0, "failing": 1 }), &json!([]))
+    );
 
     // The OpenAPI document has its own description of the library's types.
     let schemas = &user.ask("GET /v1/openapi.json", "").await.ok()["components"]["schemas"];
