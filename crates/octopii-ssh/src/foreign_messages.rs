@@ -77,11 +77,12 @@ pub(crate) fn is_failure(line: &str) -> bool {
 }
 
 /// Returns whether OpenSSH has failed before a server could judge the user, as during a reboot.
-pub(crate) fn is_outage(messages: &str) -> bool {
-    const WORDS: [&str; 3] = ["_exchange_identification: ", "timed out", "System is booting up"];
-    let is_stated =
-        is_unreached_host(messages) || WORDS.iter().any(|words| messages.contains(words));
-    is_stated && !is_refused_login(messages)
+pub(crate) fn is_outage(messages: &str, is_direct: bool) -> bool {
+    const WORDS: [&str; 3] = ["timed out", "System is booting up", "System is going down"];
+    // That line also follows every failure at a jump host.
+    let is_cut_off = is_direct && messages.contains("_exchange_identification: ");
+    let is_stated = is_unreached_host(messages) || WORDS.iter().any(|it| messages.contains(it));
+    (is_stated || is_cut_off) && !is_refused_login(messages)
 }
 
 /// Returns whether an old OpenSSH reports a signal. A newer one dies of it.

@@ -636,7 +636,8 @@ async fn read_settings(
 ) -> SshHostConfig {
     let reading = program.settings(&login, &events);
     // `Match exec` can wait for the user.
-    let limit = if can_reach_person() { LOGIN_TIMEOUT } else { limit.limit(LOGIN_TIMEOUT).time };
+    let allowance = if can_reach_person() { UNSEEN_QUESTION } else { Duration::ZERO };
+    let limit = limit.limit(LOGIN_TIMEOUT).time.max(allowance);
     timeout(limit, reading).await.ok().flatten().unwrap_or_default()
 }
 

@@ -75,7 +75,7 @@ fn print(output: Output, uploads: &ProgramUploadBars, event: Event<'_>) {
             output.repeat_failure(format_args!("{host}  {error}"));
         }
         Event::Lost { host, error } => output.result(
-            format_args!("{host}  {error}; logging in again"),
+            format_args!("{host}  {}; logging in again", error.to_string().trim_end_matches('.')),
             &json!({ "event": "ssh_lost", "peer": host.to_string(), "error": error.to_string() }),
         ),
         Event::Output { login, line } => STDERR.line(format_args!("{login}:{line}")),

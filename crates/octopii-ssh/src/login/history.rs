@@ -13,6 +13,7 @@ pub(crate) struct LoginHistory {
     has_worked: bool,
     /// The start of the first login since the latest one that has worked.
     outage_since: Option<Instant>,
+    has_failed: bool,
 }
 
 impl LoginHistory {
@@ -22,7 +23,12 @@ impl LoginHistory {
     }
 
     pub(super) fn record_success(&mut self) {
-        *self = Self { has_worked: true, outage_since: None };
+        *self = Self { has_worked: true, ..Self::default() };
+    }
+
+    /// Returns whether this is the first failure since the latest success.
+    pub(super) fn record_failure(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_failed, true)
     }
 
     /// Returns the time at which the `patience` with a lost host ends. A host that has never worked

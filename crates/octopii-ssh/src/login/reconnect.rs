@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::history::LoginHistory;
 use super::{FailedLogin, LoginManager, LoginTarget, StartedScript};
 use crate::error::Error;
 use crate::event::Event;
-use crate::machine::login::{LoginExit, QuestionRoute, SshHostConfig};
+use crate::machine::login::{QuestionRoute, SshHostConfig};
 
 /// Pause between the logins to a host that may be rebooting.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(3);
@@ -26,7 +26,6 @@ impl LoginManager {
         history: &mut LoginHistory,
     ) -> Result<StartedScript, Error> {
         let end = history.end_of_patience(self.patience);
-        let mut is_announced = false;
         loop {
             let questions = self.question_route(settings);
             let target = LoginTarget { login, settings, may_share: true, questions };
@@ -35,13 +34,18 @@ impl LoginManager {
             } else {
                 self.log_in(target, command).await
             };
-            match outcome {
-                Err(failed) if failed.is_outage() && Instant::now() < end => {}
+            let failed = match outcome {
+                Err(failed) if failed.failure.is_silence() && Instant::now() < end => failed,
                 outcome => return outcome.map_err(|failed| failed.failure),
-            }
+            };
 
-            if !std::mem::replace(&mut is_announced, true) {
+            if history.record_failure() {
                 (self.events)(Event::Outage { login, limit: self.patience });
+            }
+            if !failed.is_outage() {
+                // It may be a refusal, so it counts as a retry. Four such pauses fill the time.
+                sleep_until(end.min(Instant::now() + self.patience / 4)).await;
+                return Err(failed.failure);
             }
             sleep(OUTAGE_PAUSE).await;
         }
@@ -60,19 +64,26 @@ impl LoginManager {
         command: &str,
     ) -> Result<StartedScript, FailedLogin> {
         let unattended = LoginTarget { questions: QuestionRoute::Refused, ..target };
-        match self.log_in(LoginTarget { may_share: false, ..unattended }, command).await {
-            Err(failed) if !failed.is_outage() => {}
-            outcome => return outcome,
+        let mut outage = None;
+        // ssh would wait for a touch even without questions.
+        if !target.settings.has_security_key {
+            match self.log_in(LoginTarget { may_share: false, ..unattended }, command).await {
+                Ok(started) => return Ok(started),
+                Err(failed) => outage = failed.is_outage().then_some(failed),
+            }
         }
         if let Ok(Ok(started)) = timeout(SHARED_TIMEOUT, self.log_in(unattended, command)).await {
             return Ok(started);
         }
-        self.log_in(LoginTarget { may_share: false, ..target }, command).await
+        match outage {
+            Some(failed) => Err(failed),
+            None => self.log_in(LoginTarget { may_share: false, ..target }, command).await,
+        }
     }
 }
 
 impl FailedLogin {
     fn is_outage(&self) -> bool {
-        self.failure.is_silence() && self.exit.as_ref().is_none_or(LoginExit::is_outage)
+        self.failure.is_silence() && self.exit.as_ref().is_none_or(|exit| exit.is_outage)
     }
 }

@@ -7,22 +7,26 @@ use super::*;
 use crate::machine::login::Question;
 use crate::machine::real::this_machine;
 
-/// Counts its logins. The question of each one misses its turn at the terminal.
-#[derive(Default)]
-struct BusyTerminal {
+/// Counts its logins. Each one fails with these `messages`.
+struct FailingProgram {
     logins: AtomicU64,
+    login: FailingLogin,
 }
 
-struct MissedTurn;
+#[derive(Clone, Copy)]
+struct FailingLogin {
+    messages: &'static str,
+    has_missed_turn: bool,
+}
 
-impl LoginProgram for BusyTerminal {
+impl LoginProgram for FailingProgram {
     fn start(&self, _: LoginCommand<'_>) -> io::Result<LoginStreams> {
         let earlier = self.logins.fetch_add(1, Relaxed);
         assert!(earlier < 100, "the logins do not end");
         Ok(LoginStreams {
             stdin: Box::new(tokio::io::sink()),
             stdout: Box::new(tokio::io::empty()),
-            process: Box::new(MissedTurn),
+            process: Box::new(self.login),
         })
     }
 
@@ -39,14 +43,14 @@ impl LoginProgram for BusyTerminal {
     }
 }
 
-impl LoginProcess for MissedTurn {
+impl LoginProcess for FailingLogin {
     fn question(&self) -> Question {
         Question::None
     }
 
     fn end(self: Box<Self>) -> BoxFuture<'static, LoginExit> {
-        let exit = LoginExit::new(ExitStatus::from_raw(255 << 8), "Connection closed".to_owned());
-        Box::pin(async move { LoginExit { has_missed_turn: true, ..exit } })
+        let exit = LoginExit::new(ExitStatus::from_raw(255 << 8), self.messages.to_owned());
+        Box::pin(async move { LoginExit { has_missed_turn: self.has_missed_turn, ..exit } })
     }
 }
 
@@ -69,18 +73,44 @@ fn plan() -> SessionPlan {
         transport: Transport::Auto,
         data_port: 0,
         retries: 0,
-        patience: Duration::ZERO,
+        patience: history::REBOOT_TIME,
         is_watch: false,
         is_stream: false,
         revisits_hosts: false,
     }
 }
 
+fn failing_manager(login: FailingLogin) -> (LoginManager, Arc<FailingProgram>) {
+    let program = Arc::new(FailingProgram { logins: AtomicU64::new(0), login });
+    let manager = LoginManager::new(&plan(), Arc::new(|_| {}));
+    (LoginManager { program: program.clone(), ..manager }, program)
+}
+
+#[tokio::test(start_paused = true)]
+async fn five_retries_outlast_a_reboot_and_repeat_a_possible_refusal_only_five_times() {
+    for (messages, seconds, logins) in [
+        ("ssh: connect to host web1 port 22: Connection refused", 120, 45),
+        // As with `ssh -q`.
+        ("", 120, 5),
+        ("ann@web1: Permission denied (publickey).", 0, 5),
+    ] {
+        let (manager, program) = failing_manager(FailingLogin { messages, has_missed_turn: false });
+        let settings = SshHostConfig::default();
+        let mut history = LoginHistory::default();
+        history.record_success();
+
+        let begun = Instant::now();
+        for _ in 0..5 {
+            assert!(manager.outlast_outage("web1", "true", &settings, &mut history).await.is_err());
+        }
+        assert_eq!((begun.elapsed().as_secs(), program.logins.load(Relaxed)), (seconds, logins));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn login_that_never_gets_the_terminal_ends_and_names_that_cause() {
-    let terminal = Arc::new(BusyTerminal::default());
-    let manager =
-        LoginManager { program: terminal.clone(), ..LoginManager::new(&plan(), Arc::new(|_| {})) };
+    let login = FailingLogin { messages: "Connection closed", has_missed_turn: true };
+    let (manager, terminal) = failing_manager(login);
 
     let target = LoginTarget {
         login: "web1",

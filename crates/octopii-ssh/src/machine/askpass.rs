@@ -142,7 +142,7 @@ impl WaitingHelper {
 }
 
 /// ssh could not follow `/proc/PID/exe` if this program has capabilities.
-fn own_program() -> io::Result<&'static PathBuf> {
+pub(super) fn own_program() -> io::Result<&'static PathBuf> {
     let path = OWN_PROGRAM.as_ref().filter(|path| path.is_file());
     path.ok_or_else(|| io::Error::other("the file of this program is gone"))
 }

@@ -154,6 +154,9 @@ pub struct LoginExit {
     /// The numbers of entries that the host has removed, by the position of their permit.
     pub(crate) removed: BTreeMap<u32, u64>,
     pub(crate) drop_evidence: DropEvidence,
+    /// Whether the program has named a cause that says nothing about the user. Repeating any other
+    /// failure can lock the user out.
+    pub(crate) is_outage: bool,
     /// Whether a question has waited so long for the terminal that the login has ended.
     pub(crate) has_missed_turn: bool,
 }
@@ -173,6 +176,7 @@ impl LoginExit {
         Self {
             status: Some(status),
             drop_evidence: DropEvidence::None,
+            is_outage: foreign_messages::is_outage(&messages, true),
             messages,
             removed: BTreeMap::new(),
             has_missed_turn: false,
@@ -187,12 +191,6 @@ impl LoginExit {
     /// killed.
     pub(crate) fn is_lost(&self) -> bool {
         matches!(self.code(), None | Some(255))
-    }
-
-    /// Returns whether the program has named a cause that says nothing about the user. Repeating
-    /// any other failure can lock the user out.
-    pub(crate) fn is_outage(&self) -> bool {
-        foreign_messages::is_outage(&self.messages)
     }
 
     /// Returns whether a signal has ended the program.

@@ -2,6 +2,7 @@
 
 mod config;
 mod dialogue;
+mod jump_hosts;
 mod messages;
 mod output;
 
@@ -12,7 +13,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
@@ -71,6 +72,7 @@ struct SshProcess {
     questions: QuestionRoute,
     is_openssh: bool,
     prints_errors: bool,
+    is_direct: bool,
     is_logged_in: bool,
     running: watch::Receiver<()>,
     runtime: Handle,
@@ -90,31 +92,20 @@ pub(crate) fn is_openssh(line: &OsStr) -> bool {
     first.is_some_and(|first| Path::new(&first).file_name() == Some("ssh".as_ref()))
 }
 
-/// Returns the command that ssh would run for its `jump_hosts`, with a new connection to each. ssh
-/// itself passes only its file of settings on to that command.
-fn unshared_proxy(line: &str, jump_hosts: &str) -> Option<String> {
-    // Only a shell can expand these.
-    let typed = shlex::split(line).filter(|_| !line.contains(['$', '~', '`']))?;
-    let mut words = vec![typed.first()?.clone()];
-    if let Some(at) = typed.iter().position(|word| word.starts_with("-F")) {
-        let len = if typed[at] == "-F" { 2 } else { 1 };
-        words.extend_from_slice(typed.get(at..at + len)?);
-    }
-
-    let (earlier, last) = jump_hosts.rsplit_once(',').unwrap_or(("", jump_hosts));
-    if !earlier.is_empty() {
-        words.push(format!("-oProxyCommand={}", unshared_proxy(line, earlier)?));
-    }
-    words.extend(["-S".to_owned(), "none".to_owned(), format!("ssh://{last}")]);
-    let command = shlex::try_join(words.iter().map(String::as_str)).ok()?;
-    Some(format!("{} -W '[%h]:%p'", command.replace('%', "%%")))
+/// Returns whether `ssh` has a running connection that it would share. Cancel-safe.
+async fn has_master(ssh: std::process::Command, arguments: &[String]) -> bool {
+    let mut ssh = Command::from(ssh);
+    ssh.args(["-O", "check"]).args(arguments).kill_on_drop(true);
+    let checking = ssh.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    checking.await.is_ok_and(|status| status.success())
 }
 
 impl LoginProgram for SshCommand {
     fn start(&self, command: LoginCommand<'_>) -> io::Result<LoginStreams> {
         let LoginCommand { login, words, questions, settings, events, .. } = command;
         let relay = (questions == QuestionRoute::InTurn).then(QuestionRelay::open).transpose()?;
-        let has_helper = questions != QuestionRoute::Direct;
+        // To refuse, `BatchMode` suffices, except for a jump host.
+        let has_helper = questions != QuestionRoute::Direct && askpass::own_program().is_ok();
 
         // An old ssh uses an askpass program only if it has no terminal.
         let mut ssh = self.command(has_helper && settings.is_old_version);
@@ -155,6 +146,7 @@ impl LoginProgram for SshCommand {
             questions,
             is_openssh: is_openssh(&self.options.line),
             prints_errors: settings.prints_errors,
+            is_direct: settings.is_direct,
             is_logged_in: false,
             running: self.running.subscribe(),
             runtime: Handle::current(),
@@ -184,14 +176,16 @@ impl LoginProgram for SshCommand {
         settings: &'a SshHostConfig,
     ) -> BoxFuture<'a, bool> {
         Box::pin(async move {
-            let jump_hosts = settings.jump_hosts.iter().flat_map(|hosts| hosts.split(','));
-            let mut servers = jump_hosts.map(|host| format!("ssh://{host}")).collect::<Vec<_>>();
-            servers.push(login.to_owned());
+            let line = self.options.line.to_string_lossy();
+            let hops = settings.jump_hosts.iter().flat_map(|hosts| hosts.split(','));
+            let hops: Vec<_> = hops.filter_map(|hop| jump_hosts::words(&line, hop)).collect();
+            for words in hops {
+                if has_master(command_with_inherited_signals(&words[0]), &words[1..]).await {
+                    return true;
+                }
+            }
             // Other programs have no settings.
-            settings.host_name.is_some()
-                && join_all(servers.iter().map(|it| self.has_shared_connection(it)))
-                    .await
-                    .contains(&true)
+            settings.host_name.is_some() && self.has_shared_connection(login).await
         })
     }
 
@@ -224,11 +218,7 @@ impl SshCommand {
 
     /// Returns whether OpenSSH has a running connection that it would share. Cancel-safe.
     pub(crate) async fn has_shared_connection(&self, login: &str) -> bool {
-        let mut ssh = Command::from(self.command(false));
-        ssh.args(["-O", "check", login]).kill_on_drop(true);
-        let checking =
-            ssh.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
-        checking.await.is_ok_and(|status| status.success())
+        has_master(self.command(false), &[login.to_owned()]).await
     }
 
     fn command(&self, has_own_session: bool) -> std::process::Command {
@@ -249,7 +239,10 @@ impl SshCommand {
             // Unlike -o, this also replaces an earlier option.
             ssh.args(["-S", "none"]);
             let line = self.options.line.to_string_lossy();
-            let proxy = settings.jump_hosts.as_ref().and_then(|hosts| unshared_proxy(&line, hosts));
+            let proxy = settings
+                .jump_hosts
+                .as_ref()
+                .and_then(|hosts| jump_hosts::unshared_proxy(&line, hosts));
             ssh.args(proxy.map(|proxy| format!("-oProxyCommand={proxy}")));
         }
         if !self.options.may_forward {
@@ -368,6 +361,7 @@ impl SshProcess {
             messages: self.messages.last_lines(),
             removed: self.messages.take_removed(),
             drop_evidence,
+            is_outage: !helpers.has_asked && self.messages.state_outage(self.is_direct),
             has_missed_turn: helpers.has_missed_turn || has_expired,
         }
     }
@@ -473,16 +467,6 @@ mod tests {
         let script = format!("printf '%s\\n' '@ {alarm} @' a 'ssh-keygen -R' b c >&2; exit 255");
         let exit = run(&dir.path().join("login"), &script, true).await;
         assert_eq!(exit.messages, format!("{alarm} / b / c"));
-    }
-
-    #[test]
-    fn new_connection_to_a_jump_host_keeps_only_the_file_of_settings() {
-        let proxy = unshared_proxy("ssh -p 2222 -F 'my config'", "ann@gate:22").unwrap();
-        assert_eq!(proxy, "ssh -F 'my config' -S none ssh://ann@gate:22 -W '[%h]:%p'");
-        let proxy = unshared_proxy("ssh", "first,second").unwrap();
-        let inner = "-oProxyCommand=ssh -S none ssh://first -W '[%%h]:%%p'";
-        let words = ["ssh", inner, "-S", "none", "ssh://second", "-W", "[%h]:%p"];
-        assert_eq!(shlex::split(&proxy).unwrap(), words);
     }
 
     #[test]

@@ -131,17 +131,6 @@ fn copy_outlasts_a_reboot_unless_retries_or_timeout_limit_it() {
 }
 
 #[test]
-fn failure_without_a_cause_is_not_taken_for_a_reboot() {
-    let scene = Scene::new(&["web1"]);
-    let copy = scene.begin_copy("sh login", &[]);
-    // As a refusal looks with `ssh -q`.
-    scene.put("hosts/web1/profile", "exit 255");
-    scene.end_login("web1");
-    assert!(!copy.wait_with_output().unwrap().status.success());
-    assert!(scene.logins("web1").len() <= 6);
-}
-
-#[test]
 fn host_that_is_dead_from_the_start_gets_one_login() {
     let scene = Scene::new(&[]);
     failed(&scene.run(&["send", "site", "web1:"]), 4, "cannot log in");

@@ -105,6 +105,12 @@ impl SshMessages {
         }
     }
 
+    /// Returns whether a failed login has ended before a server could judge the user.
+    pub(super) fn state_outage(&self, is_direct: bool) -> bool {
+        let lines = self.state.lock().lines.make_contiguous().join("\n");
+        foreign_messages::is_outage(&lines, is_direct)
+    }
+
     pub(super) fn take_removed(&self) -> BTreeMap<u32, u64> {
         std::mem::take(&mut self.state.lock().removed)
     }
