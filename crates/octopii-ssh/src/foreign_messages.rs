@@ -22,7 +22,12 @@ pub(crate) fn is_dropped_connection(line: &str) -> bool {
 
 /// Returns whether OpenSSH reports that it has not got through to a host.
 pub(crate) fn is_unreached_host(messages: &str) -> bool {
-    const WORDS: [&str; 3] = ["Could not resolve", "connect to host", "stdio forwarding failed"];
+    const WORDS: [&str; 4] = [
+        "Could not resolve",
+        "connect to host",
+        "stdio forwarding failed",
+        "Stdio forwarding request failed",
+    ];
     WORDS.iter().any(|words| messages.contains(words))
 }
 

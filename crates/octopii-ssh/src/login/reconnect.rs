@@ -72,8 +72,10 @@ impl LoginManager {
                 Err(failed) => outage = failed.is_outage().then_some(failed),
             }
         }
-        if let Ok(Ok(started)) = timeout(SHARED_TIMEOUT, self.log_in(unattended, command)).await {
-            return Ok(started);
+        match timeout(SHARED_TIMEOUT, self.log_in(unattended, command)).await {
+            Ok(Ok(started)) => return Ok(started),
+            Ok(Err(failed)) if failed.is_outage() => outage = Some(failed),
+            Ok(Err(_)) | Err(_) => {}
         }
         match outage {
             Some(failed) => Err(failed),

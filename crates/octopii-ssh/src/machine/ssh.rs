@@ -95,7 +95,7 @@ pub(crate) fn is_openssh(line: &OsStr) -> bool {
 /// Returns whether `ssh` has a running connection that it would share. Cancel-safe.
 async fn has_master(ssh: std::process::Command, arguments: &[String]) -> bool {
     let mut ssh = Command::from(ssh);
-    ssh.args(["-O", "check"]).args(arguments).kill_on_drop(true);
+    ssh.args(["-O", "check"]).args(arguments).env_remove(TICKET_VARIABLE).kill_on_drop(true);
     let checking = ssh.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     checking.await.is_ok_and(|status| status.success())
 }
@@ -239,10 +239,10 @@ impl SshCommand {
             // Unlike -o, this also replaces an earlier option.
             ssh.args(["-S", "none"]);
             let line = self.options.line.to_string_lossy();
-            let proxy = settings
-                .jump_hosts
-                .as_ref()
-                .and_then(|hosts| jump_hosts::unshared_proxy(&line, hosts));
+            let batch =
+                if questions == QuestionRoute::Refused { &["-oBatchMode=yes"][..] } else { &[] };
+            let hops = settings.jump_hosts.as_ref();
+            let proxy = hops.and_then(|hops| jump_hosts::unshared_proxy(&line, hops, batch));
             ssh.args(proxy.map(|proxy| format!("-oProxyCommand={proxy}")));
         }
         if !self.options.may_forward {

@@ -2,9 +2,9 @@
 //! file of settings, so it would use a shared connection that the login must avoid.
 
 /// Returns the program and the arguments that name a `jump_host`, as in `ProxyJump`. `line` is the
-/// user's command. Returns `None` if only a shell could expand that.
+/// user's command. Returns `None` if only a shell could expand that, or if ssh would.
 pub(super) fn words(line: &str, jump_host: &str) -> Option<Vec<String>> {
-    let typed = shlex::split(line).filter(|_| !line.contains(['$', '~', '`']))?;
+    let typed = shlex::split(line).filter(|_| !line.contains(['$', '~', '`', '%']))?;
     let mut words = vec![typed.first()?.clone()];
     if let Some(at) = typed.iter().position(|word| word.starts_with("-F")) {
         let len = if typed[at] == "-F" { 2 } else { 1 };
@@ -24,16 +24,22 @@ pub(super) fn words(line: &str, jump_host: &str) -> Option<Vec<String>> {
     Some(words)
 }
 
-/// Returns a `ProxyCommand` that passes the `jump_hosts`, with a new connection to each.
-pub(super) fn unshared_proxy(line: &str, jump_hosts: &str) -> Option<String> {
-    let (earlier, last) = jump_hosts.rsplit_once(',').unwrap_or(("", jump_hosts));
-    let mut words = words(line, last)?;
-    words.insert(1, "-Snone".to_owned());
-    if !earlier.is_empty() {
-        words.insert(1, format!("-oProxyCommand={}", unshared_proxy(line, earlier)?));
+/// Returns a `ProxyCommand` that passes the `jump_hosts`, with a new connection to each, and with
+/// these further `options`.
+pub(super) fn unshared_proxy(line: &str, jump_hosts: &str, options: &[&str]) -> Option<String> {
+    let mut proxy = None;
+    let hops: Vec<_> = jump_hosts.split(',').collect();
+    for (index, hop) in hops.iter().enumerate() {
+        let mut words = words(line, hop)?;
+        let own = ["-Snone"].iter().chain(options).map(|option| (*option).to_owned());
+        words.splice(1..1, own.chain(proxy.map(|earlier| format!("-oProxyCommand={earlier}"))));
+        let command = shlex::try_join(words.iter().map(String::as_str)).ok()?;
+
+        // Each later ssh turns `%%` into `%`, until the next hop inserts its own address.
+        let percent = "%".repeat(2_usize.pow((hops.len() - 1 - index).min(10) as u32));
+        proxy = Some(format!("{command} -W '[{percent}h]:{percent}p'"));
     }
-    let command = shlex::try_join(words.iter().map(String::as_str)).ok()?;
-    Some(format!("{} -W '[%h]:%p'", command.replace('%', "%%")))
+    proxy
 }
 
 #[cfg(test)]
@@ -56,11 +62,9 @@ mod tests {
 
     #[test]
     fn each_hop_expands_its_own_address() {
-        let proxy = unshared_proxy("ssh", "first,second").unwrap();
+        let proxy = unshared_proxy("ssh", "first,%r@second", &[]).unwrap();
         let inner = "-oProxyCommand=ssh -Snone first -W '[%%h]:%%p'";
-        assert_eq!(
-            shlex::split(&proxy).unwrap(),
-            ["ssh", inner, "-Snone", "second", "-W", "[%h]:%p"]
-        );
+        let words = ["ssh", "-Snone", inner, "-l%r", "second", "-W", "[%h]:%p"];
+        assert_eq!(shlex::split(&proxy).unwrap(), words);
     }
 }
