@@ -245,8 +245,8 @@ fn damaged_log_is_reported_and_salvaged() {
         .expect("a segment");
     let mut bytes = std::fs::read(&segment).unwrap();
     // Damage the middle of the acknowledged data, not its last page.
-    let end = bytes.iter().rposition(|b| *b != 0).unwrap();
-    bytes[end / 2 / 4096 * 4096 + 40] ^= 0x10;
+    let middle = bytes.windows(5).position(|key| key == b"key10").unwrap();
+    bytes[middle] ^= 0x10;
     std::fs::write(&segment, &bytes).unwrap();
     let output = home.run(&["wal", "inspect", "one"]);
     assert_eq!(output.status.code(), Some(1), "{}", crate::stdout(&output));

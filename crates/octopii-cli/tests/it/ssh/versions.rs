@@ -65,7 +65,9 @@ fn rsync_path_of_another_version_names_both_remedies() {
     for program in [&other_version(), of_0_1_6] {
         scene.put_program("bin/octopii", program);
         let output = scene.run(&["rsync", "-a", "--rsync-path=octopii", "site", "web1:"]);
-        failed(&output, 12, &format!("install Octopii {VERSION} there, or end --rsync-path with"));
+        let advice = format!("install Octopii {VERSION} there, or end --rsync-path with");
+        assert_eq!(output.status.code(), Some(12));
+        assert!(stderr(&output).contains(&advice), "{}", stderr(&output));
         assert_eq!(scene.logins("web1").len(), 1);
         fs::remove_file(scene.path("logins-web1")).unwrap();
     }
