@@ -1,5 +1,5 @@
 //! Sets `OCTOPII_VERSION`: the version of the package, with its commit if the source is a git
-//! checkout. Sets `OCTOPII_SOURCES`, by which the command recognizes its own `octopii-host`.
+//! checkout. Sets `HASH_OF_SOURCES`, by which the command recognizes its own `octopii-host`.
 
 #![expect(clippy::disallowed_methods, reason = "a build reads its sources from the real disk")]
 
@@ -20,7 +20,7 @@ fn main() -> io::Result<()> {
         std::env::var("OCTOPII_COMMIT").ok().filter(|commit| !commit.is_empty()).or_else(commit);
     let commit = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
     println!("cargo::rustc-env=OCTOPII_VERSION={}{commit}", env!("CARGO_PKG_VERSION"));
-    println!("cargo::rustc-env=OCTOPII_SOURCES={:016x}", hash_sources()?);
+    println!("cargo::rustc-env=HASH_OF_SOURCES={:016x}", hash_sources()?);
     Ok(())
 }
 

@@ -30,7 +30,7 @@ static BUILD_MARK: &str = concat!(
     "\0octopii-program-version=",
     env!("CARGO_PKG_VERSION"),
     " ",
-    env!("OCTOPII_SOURCES"),
+    env!("HASH_OF_SOURCES"),
     "\0"
 );
 

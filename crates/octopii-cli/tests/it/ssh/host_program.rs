@@ -48,7 +48,7 @@ fn command_uploads_itself_unless_its_neighbour_fits() {
         upload["bytes"].as_u64().unwrap()
     };
 
-    let build = concat!(env!("CARGO_PKG_VERSION"), " ", env!("OCTOPII_SOURCES"));
+    let build = concat!(env!("CARGO_PKG_VERSION"), " ", env!("HASH_OF_SOURCES"));
     let program = fs::read("/bin/true").unwrap();
     let mark = |build: &str| format!("\0octopii-program-version={build}\0").into_bytes();
     let fitting = [&program[..], &mark(build)].concat();
