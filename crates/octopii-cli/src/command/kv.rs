@@ -127,15 +127,10 @@ pub(crate) async fn run(cx: &mut CommandContext, args: Targeted<KvCommand>) -> R
         KvCommand::Import { file } => import::run(&client, output, file.as_deref()).await?,
         KvCommand::Txn { words } => transaction::run(kv, output, &words).await?,
         #[cfg(target_os = "linux")]
-        KvCommand::Lock { name, ttl, wait, command } => {
-            holder::run(
-                &client,
-                "lock",
-                pin!(claim::KeyClaim::lock(kv, &name, ttl, wait)),
-                ttl,
-                &command,
-            )
-            .await?;
+        KvCommand::Lock { name, value, ttl, wait, command } => {
+            let value = value.unwrap_or_default();
+            let claiming = claim::KeyClaim::lock(kv, &name, value.as_bytes(), ttl, wait);
+            holder::run(&client, "lock", pin!(claiming), ttl, &command).await?;
         }
         #[cfg(target_os = "linux")]
         KvCommand::Hold { key, value, ttl, command } => {

@@ -169,3 +169,13 @@ fn standby_waits_through_an_outage() {
     succeeded(&store.run("del locks/job"));
     assert!(standby.wait().unwrap().success());
 }
+
+#[test]
+fn value_shows_the_holder_until_its_command_ends() {
+    let store = Store::start();
+    let mut job = Job::start(&store, "leader --value web1:8080 --ttl 1h");
+    assert_eq!(succeeded(&store.run("get locks/leader")).trim_end(), "web1:8080");
+    job.signal(Signal::TERM);
+    job.holder.wait().unwrap();
+    assert_eq!(succeeded(&store.run("list locks/ --keys")), "");
+}

@@ -1,5 +1,6 @@
 //! Leases and locks.
 
+use std::future::pending;
 use std::time::Duration;
 
 use axum::Json;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use utoipa::ToSchema;
 
-use super::json::{Id, parse, parse_number};
+use super::json::{Data, Id, parse, parse_number};
 use super::url::{query, tail, text_tail};
 use crate::caller::{CHECK_PERIOD, Caller};
 use crate::error::ApiError;
@@ -97,6 +98,8 @@ pub(super) struct LockRequest {
     #[serde(default)]
     #[schema(maximum = 3_600_000)]
     wait_ms: u64,
+    /// The value of the lock's key while you hold the lock, with at most 4 KiB.
+    value: Option<Data>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -118,14 +121,16 @@ pub(super) async fn lock(caller: Caller, uri: Uri, body: Body) -> Result<Json<Lo
     let name = text_tail(&uri)?;
     let key = format!("locks/{name}");
     let kv = caller.repeatable_writer(&[KeyRange::key(&key)])?;
-    let LockRequest { lease, wait_ms } = parse(&caller.read_body(body).await?)?;
+    let LockRequest { lease, wait_ms, value } = parse(&caller.read_body(body).await?)?;
+    let value = value.map(|value| value.0).unwrap_or_default();
     if wait_ms > MAX_WAIT {
         return Err(ApiError::invalid(format!(
             "wait_ms must be at most {MAX_WAIT}: repeat the request to wait longer"
         )));
     }
+    let wait = Duration::from_millis(wait_ms);
     let token = tokio::select! {
-        token = acquire(&caller, &kv, &name, lease.0, Duration::from_millis(wait_ms)) => token?,
+        token = acquire(&caller, &kv, &name, &value, lease.0, wait) => token?,
         () = caller.server_stopping() => return Err(may_hold(ApiError::stopping())),
     };
     let held = || {
@@ -144,6 +149,7 @@ async fn acquire(
     caller: &Caller,
     kv: &Kv,
     name: &str,
+    value: &[u8],
     lease: u64,
     wait: Duration,
 ) -> Result<Option<u64>, ApiError> {
@@ -153,7 +159,7 @@ async fn acquire(
         && kv.entry(format!("locks/{name}")).await?.1.is_some_and(|lock| lock.lease != Some(lease));
     if !must_queue {
         // A lock that the lease has from an earlier request must not be passed on below.
-        let token = kv.lock_by_lease(name, lease, Duration::ZERO).await?;
+        let token = kv.lock_by_lease_until(name, value, lease, Duration::ZERO, pending()).await?;
         if token.is_some() || wait.is_zero() {
             return Ok(token);
         }
@@ -163,7 +169,8 @@ async fn acquire(
             sleep(CHECK_PERIOD).await;
         }
     };
-    let token = kv.lock_by_lease_until(name, lease, wait, refused).await.map_err(may_hold)?;
+    let token =
+        kv.lock_by_lease_until(name, value, lease, wait, refused).await.map_err(may_hold)?;
     let checked = caller.check_again().await;
     if let (Err(_), Some(token)) = (&checked, token) {
         // The caller cannot free the lock any more.

@@ -107,3 +107,21 @@ async fn shutdown_leaves_the_outcome_of_a_wait_unknown() {
     });
     answer.fails(504, "outcome_unknown");
 }
+
+#[tokio::test]
+async fn waiter_brings_its_value_and_a_repeated_request_keeps_it() {
+    let cluster = Cluster::start(1).await;
+    let user = cluster.user().await;
+    let unlock = hold(&user, &user.lease().await).await;
+    let lease = user.lease().await;
+    let request = |value: &str| json!({ "lease": lease, "wait_ms": 600_000, "value": value });
+    let (held, ()) = tokio::join!(user.ask("POST /v1/locks/l", request("web2")), async {
+        wait_for_waiter(&user).await;
+        assert_eq!(user.ask("GET /v1/kv/locks/l", "").await.ok()["value"], "");
+        user.ask(&unlock, "").await.ok();
+    });
+    let token = held.ok()["token"].clone();
+    assert_eq!(user.ask("POST /v1/locks/l", request("other")).await.ok()["token"], token);
+    let key = user.ask("GET /v1/kv/locks/l", "").await.ok();
+    assert_eq!((&key["value"], &key["modified"]), (&json!("web2"), &token));
+}

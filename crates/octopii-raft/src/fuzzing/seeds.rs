@@ -125,10 +125,11 @@ pub fn store_commands() -> Vec<Vec<u8>> {
     ];
 
     let name = || "name".to_owned();
-    let acquire = LockCommand::Acquire { name: name(), lease: LockLease::New(ttl), waits: true };
+    let lease = LockLease::New(ttl);
+    let acquire = |value| LockCommand::Acquire { name: name(), lease, waits: true, value };
     let locks = [
-        acquire.encode(),
-        acquire.encode(),
+        acquire(Vec::new()).encode(),
+        acquire(vec![1]).encode(),
         LockCommand::Prolong { name: name(), lease: FIRST, ttl }.encode(),
         KvCommand::Put { key: b"locks/name".to_vec(), value: vec![1] }.encode(),
         KvCommand::ExpireLease { lease: FIRST, renewed: FIRST + 2 }.encode(),

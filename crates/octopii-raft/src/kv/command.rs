@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 
 use crate::kv::access::message::{ACCESS, AccessCommand};
 use crate::kv::message::KvCommand;
@@ -24,6 +25,9 @@ const LOCK: u8 = LATER + 3;
 /// Tag of the command of a limited certificate. The owner of its leases (8 bytes) and the command
 /// follow.
 pub(super) const FOR_NODE: u8 = LATER + 4;
+
+/// Tag of a [`LockCommand::Acquire`] that is followed by its value.
+const LOCK_WITH_VALUE: u8 = LATER + 7;
 
 pub(super) enum StoreCommand<'a> {
     Public(KvCommand),
@@ -47,6 +51,7 @@ impl<'a> StoreCommand<'a> {
                 wire::decode(&bytes[ACCESS.len()..]).map(Self::Access).map_err(Rejected::new)
             }
             Some(&LOCK) => wire::decode(&bytes[1..]).map(Self::Lock).map_err(Rejected::new),
+            Some(&LOCK_WITH_VALUE) => LockCommand::decode_with_value(&bytes[1..]).map(Self::Lock),
             // Nested commands would let a client choose the depth of a recursion.
             Some(&FOR_NODE) if bytes.get(9).is_some_and(|inner| *inner != FOR_NODE) => {
                 Ok(Self::ForNode((&bytes[1..]).get_u64_le(), &bytes[9..]))
@@ -60,7 +65,8 @@ impl<'a> StoreCommand<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum LockCommand {
-    /// Takes the lock if it is free. A lease that holds the lock or waits for it keeps its place.
+    /// Takes the lock if it is free. A lease that holds the lock or waits for it keeps its place
+    /// and its value.
     Acquire {
         /// Name of the lock.
         name: String,
@@ -68,6 +74,10 @@ pub enum LockCommand {
         lease: LockLease,
         /// Whether the lease joins the queue if the lock is taken.
         waits: bool,
+        /// Value of the lock's key while this lease holds it. Unless it is empty, the command needs
+        /// cluster version 7.
+        #[serde(skip)]
+        value: Vec<u8>,
     },
     /// Removes a lease from the queue. If it has the lock by now, it keeps it.
     Leave {
@@ -88,9 +98,32 @@ pub enum LockCommand {
 }
 
 impl LockCommand {
+    /// Maximum length of the value of a lock in bytes. One command can pass on many locks, and
+    /// copies each value.
+    pub const VALUE_LIMIT: usize = 4 << 10;
+
     /// Encodes this command.
     pub fn encode(&self) -> Bytes {
-        [vec![LOCK], wire::encode(self)].concat().into()
+        let parts = match self {
+            Self::Acquire { value, .. } if !value.is_empty() => {
+                [vec![LOCK_WITH_VALUE], wire::encode(&(self, serde_bytes::Bytes::new(value)))]
+            }
+            _ => [vec![LOCK], wire::encode(self)],
+        };
+        parts.concat().into()
+    }
+
+    fn decode_with_value(bytes: &[u8]) -> Result<Self, Rejected> {
+        let (command, value) = wire::decode::<(Self, ByteBuf)>(bytes).map_err(Rejected::new)?;
+        let Self::Acquire { name, lease, waits, .. } = command else {
+            return Err(Rejected::new("only a request for a lock can have a value"));
+        };
+        if value.len() > Self::VALUE_LIMIT {
+            return Err(Rejected::new(
+                "the value of a lock can have at most 4 KiB: store larger data under another key",
+            ));
+        }
+        Ok(Self::Acquire { name, lease, waits, value: value.into_vec() })
     }
 }
 

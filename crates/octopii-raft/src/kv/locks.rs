@@ -2,7 +2,7 @@
 //!
 //! A lock is the key `locks/NAME` with a lease. A waiter is the key `lock-queue/NAME/REVISION` with
 //! a lease, so it leaves the queue when that ends. A command that removes the key of a lock also
-//! sets it for the first waiter.
+//! sets it for the first waiter, with the value of the waiter's key.
 //!
 //! While a lock can have waiters, the map contains `q` and its name. The value is the revision at
 //! which the search for waiters begins, behind the removed ones.
@@ -16,7 +16,8 @@ use bytes::{Buf, Bytes};
 use crate::kv::command::{LockCommand, LockLease, LockReply, LockState};
 use crate::kv::keys;
 use crate::kv::leases::Lease;
-use crate::kv::message::KeyRange;
+use crate::kv::message::{KeyRange, KvEntry};
+use crate::protocol::version::SEVENTH;
 use crate::store::disk_machine::MachineError;
 use crate::store::state::{StateView, StateWriter};
 
@@ -28,18 +29,18 @@ pub(super) fn apply(
 ) -> Result<Bytes, MachineError> {
     let revision = state.revision();
     let (lease, outcome) = match command {
-        LockCommand::Acquire { name, lease: LockLease::Existing(id), waits } => {
+        LockCommand::Acquire { name, lease: LockLease::Existing(id), waits, value } => {
             match Lease::find(state, id)? {
-                Some(_) => (id, acquire(state, name.as_bytes(), id, waits)?),
+                Some(_) => (id, acquire(state, name.as_bytes(), id, waits, &value)?),
                 None => (id, LockState::LeaseEnded),
             }
         }
-        LockCommand::Acquire { name, lease: LockLease::New(ttl), waits } => {
+        LockCommand::Acquire { name, lease: LockLease::New(ttl), waits, value } => {
             Lease::check_ttl(ttl)?;
             if waits || keys::get(state, &lock_key(name.as_bytes()))?.is_none() {
                 Lease::grant(state, ttl.min(LockLease::FIRST_TTL))?;
             }
-            (revision, acquire(state, name.as_bytes(), revision, waits)?)
+            (revision, acquire(state, name.as_bytes(), revision, waits, &value)?)
         }
         LockCommand::Leave { name, lease } => (lease, leave(state, name.as_bytes(), lease)?),
         LockCommand::Prolong { name, lease, ttl } => {
@@ -62,7 +63,7 @@ pub(super) fn hand_over(state: &mut StateWriter<'_>) -> Result<(), MachineError>
         if let Some(waiters) = waiters(state, &name)?
             && keys::get(state, &lock_key(&name))?.is_none()
         {
-            let Some((key, lease)) = first_waiter(state, &waiters)? else {
+            let Some(KvEntry { key, value, lease, .. }) = first_waiter(state, &waiters)? else {
                 state.delete(&queue_key(&name));
                 continue;
             };
@@ -73,7 +74,9 @@ pub(super) fn hand_over(state: &mut StateWriter<'_>) -> Result<(), MachineError>
             // its limit.
             keys::set(state, &key, Some(LockState::GRANTED), None)?;
             keys::set(state, &key, None, None)?;
-            keys::set(state, &lock_key(&name), Some(&[]), Some(lease))?;
+            // Members of 0.1.6 ignore a value that someone has put into a waiter's key.
+            let value: &[u8] = if state.cluster_version >= SEVENTH { &value } else { &[] };
+            keys::set(state, &lock_key(&name), Some(value), lease)?;
         }
     }
     Ok(())
@@ -84,11 +87,12 @@ fn acquire(
     name: &[u8],
     lease: u64,
     waits: bool,
+    value: &[u8],
 ) -> Result<LockState, MachineError> {
     let revision = state.revision();
     match keys::get(state, &lock_key(name))? {
         None => {
-            keys::set(state, &lock_key(name), Some(&[]), Some(lease))?;
+            keys::set(state, &lock_key(name), Some(value), Some(lease))?;
             return Ok(LockState::Held { token: revision });
         }
         Some(lock) if lock.lease == Some(lease) => {
@@ -101,7 +105,7 @@ fn acquire(
         return Ok(LockState::Waiting { key });
     }
     let key = waiter_key(name, revision);
-    keys::set(state, &key, Some(&[]), Some(lease))?;
+    keys::set(state, &key, Some(value), Some(lease))?;
     if waiters(state, name)?.is_none() {
         state.put(&queue_key(name), revision.to_le_bytes().to_vec())?;
     }
@@ -125,14 +129,12 @@ fn waiters(state: &StateView, name: &[u8]) -> io::Result<Option<KeyRange>> {
     Ok(Some(KeyRange { start, end: Some(end) }))
 }
 
-/// Returns the key and the lease of the first waiter.
-fn first_waiter(state: &StateView, waiters: &KeyRange) -> io::Result<Option<(Vec<u8>, u64)>> {
+/// Returns the entry of the first waiter. It has a lease.
+fn first_waiter(state: &StateView, waiters: &KeyRange) -> io::Result<Option<KvEntry>> {
     for entry in keys::range(state, waiters) {
         let entry = entry?;
-        if let Some(lease) = entry.lease
-            && entry.key.len() == waiters.start.len()
-        {
-            return Ok(Some((entry.key, lease)));
+        if entry.lease.is_some() && entry.key.len() == waiters.start.len() {
+            return Ok(Some(entry));
         }
     }
     Ok(None)

@@ -127,10 +127,15 @@ async fn first_commands_wait_for_version_6_beside_a_silent_member() {
     nodes[0].consensus.bootstrap(members(&nodes)).await.unwrap();
     assert_eq!(nodes.each_ref().map(version), [2, 2, 2]);
 
-    let acquire = async |node: &Node| {
+    let request = |name: &str, value: &[u8]| {
         let lease = LockLease::New(LockLease::FIRST_TTL);
-        let command = LockCommand::Acquire { name: "job".to_owned(), lease, waits: false };
-        LockReply::decode(&node.consensus.propose(command.encode()).await.unwrap()).unwrap().state
+        LockCommand::Acquire { name: name.into(), lease, waits: false, value: value.into() }
+            .encode()
+    };
+    let acquire = async |node: &Node| {
+        LockReply::decode(&node.consensus.propose(request("job", b"")).await.unwrap())
+            .unwrap()
+            .state
     };
     let states = tokio::join!(acquire(&nodes[0]), acquire(&nodes[1]));
     assert!(
@@ -142,10 +147,14 @@ async fn first_commands_wait_for_version_6_beside_a_silent_member() {
     );
     assert!(obstacle(&nodes[1]).await.contains("node 3 does not answer"));
     assert_eq!(nodes.each_ref().map(version), [6, 6, 2]);
+    let refusal = nodes[0].consensus.propose(request("leader", b"web1")).await.unwrap_err();
+    assert!(refusal.to_string().contains("needs cluster version 7"), "{refusal}");
 
     loopback::repair();
     eventually("the upgrade", async || nodes.each_ref().map(version) == [7, 7, 7]).await;
     assert!(nodes[2].get("locks/job").await.is_some());
+    nodes[0].consensus.propose(request("leader", b"web1")).await.unwrap();
+    assert!(nodes[2].get("locks/leader").await.is_some());
 }
 
 #[simulated]

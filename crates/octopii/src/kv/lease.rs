@@ -121,12 +121,6 @@ impl Lease {
         }
     }
 
-    /// Revokes the lease now. After an error or a dropped future, the lease expires after its time
-    /// to live at the latest.
-    pub async fn revoke(self) -> Result<(), Status> {
-        self.kv.revoke_lease(self.id).await
-    }
-
     /// Starts to renew a lease. The request that has granted it began at `asked`.
     pub(super) fn keep(kv: &Kv, id: u64, ttl: Duration, asked: LeaseTime) -> Self {
         let (extend, end) = watch::channel(safe_end(asked, ttl));

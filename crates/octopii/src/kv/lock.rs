@@ -5,7 +5,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use octopii_macros::compile_once;
 use octopii_raft::internal::{LockCommand, LockState};
-use octopii_rpc::internal::Cause;
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -13,7 +12,7 @@ use tokio::time::Instant;
 use super::Kv;
 use super::lease::Lease;
 use super::lease_time::LeaseTime;
-use super::lock_queue::{LockCandidate, UnlockGuard, is_outage, key_of, unavailable};
+use super::lock_queue::{LockCandidate, LockRequest, UnlockGuard, is_outage, key_of, unavailable};
 use super::transaction::Transaction;
 use crate::client::deny_if_revoked;
 
@@ -48,9 +47,7 @@ impl Kv {
     /// and frees a lock that it has just got. Both happen in the background. A waiter that is gone
     /// or cut off loses its place after `ttl`, or after 10 s if that is shorter.
     pub async fn lock_with_ttl(&self, name: &str, ttl: Duration) -> Result<Lock, Status> {
-        self.wait_for_lock(name, ttl, None)
-            .await?
-            .ok_or_else(|| unavailable("the runtime has shut down"))
+        self.lock_with_value(name, [], ttl).await
     }
 
     /// Like [`lock_with_ttl`](Self::lock_with_ttl), but waits at most `wait`, even if the cluster
@@ -65,7 +62,34 @@ impl Kv {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<Lock>, Status> {
-        self.wait_for_lock(name, ttl, Some(wait)).await
+        self.try_lock_with_value(name, [], ttl, wait).await
+    }
+
+    /// Like [`lock_with_ttl`](Self::lock_with_ttl), but the lock carries `value` while you hold it.
+    /// That makes it an election: others find the winner with [`lock_holder`](Self::lock_holder).
+    ///
+    /// Fails with [`Code::FailedPrecondition`] for a value above 4 KiB, and for any value that is
+    /// not empty while the cluster version is below 7.
+    pub async fn lock_with_value(
+        &self,
+        name: &str,
+        value: impl AsRef<[u8]>,
+        ttl: Duration,
+    ) -> Result<Lock, Status> {
+        self.wait_for_lock(LockRequest::new(name, value.as_ref()), ttl, None)
+            .await?
+            .ok_or_else(|| unavailable("the runtime has shut down"))
+    }
+
+    /// Like [`try_lock`](Self::try_lock), but the lock [carries `value`](Self::lock_with_value).
+    pub async fn try_lock_with_value(
+        &self,
+        name: &str,
+        value: impl AsRef<[u8]>,
+        ttl: Duration,
+        wait: Duration,
+    ) -> Result<Option<Lock>, Status> {
+        self.wait_for_lock(LockRequest::new(name, value.as_ref()), ttl, Some(wait)).await
     }
 
     /// Waits for the lock `name`, and holds it as long as `lease` lasts. Fails if the lease expires
@@ -100,15 +124,17 @@ impl Kv {
         lease: u64,
         wait: Duration,
     ) -> Result<Option<u64>, Status> {
-        self.lock_by_lease_until(name, lease, wait, std::future::pending()).await
+        self.lock_by_lease_until(name, &[], lease, wait, std::future::pending()).await
     }
 
-    /// Like [`lock_by_lease`](Self::lock_by_lease), but the wait also stops when `stop` completes.
-    /// The lease then leaves the queue. If it has the lock by then, the call returns the token.
+    /// Like [`lock_by_lease`](Self::lock_by_lease), but the lock carries `value`, and the wait also
+    /// stops when `stop` completes. The lease then leaves the queue. If it has the lock by then, the
+    /// call returns the token.
     #[doc(hidden)]
     pub async fn lock_by_lease_until(
         &self,
         name: &str,
+        value: &[u8],
         lease: u64,
         wait: Duration,
         stop: impl Future<Output = ()>,
@@ -117,11 +143,12 @@ impl Kv {
         let waits = !wait.is_zero();
         let leave = LockCommand::Leave { name: name.to_owned(), lease };
         let unlock_guard = waits.then(|| UnlockGuard::new(self, leave.encode()));
-        let reply = self.acquire(name, lease, waits).await?;
+        let request = LockRequest::new(name, value);
+        let reply = self.acquire(&request, lease, waits).await?;
         let first = reply.state.clone();
         let mut state = tokio::select! {
             biased;
-            state = self.wait_in_queue(name, reply, Some(end)) => state?,
+            state = self.wait_in_queue(&request, reply, Some(end)) => state?,
             () = stop => first,
         };
         // Even if this call has not waited, an earlier one whose node has died can have left the
@@ -165,7 +192,7 @@ impl Kv {
     #[compile_once]
     async fn wait_for_lock(
         &self,
-        name: &str,
+        request: LockRequest,
         ttl: Duration,
         wait: Option<Duration>,
     ) -> Result<Option<Lock>, Status> {
@@ -176,11 +203,11 @@ impl Kv {
             let waits = wait != Some(Duration::ZERO);
             let patience =
                 if waits { self.time_until(end).max(LAST_ATTEMPT) } else { Duration::MAX };
-            let outcome = match self.within(patience, self.enter(name, ttl, waits)).await {
+            let outcome = match self.within(patience, self.enter(&request, ttl, waits)).await {
                 Ok(Some(candidate)) => {
                     is_patient = true;
                     has_warned &= candidate.lease.remaining().is_zero();
-                    self.wait_for_turn(name, ttl, candidate, end).await
+                    self.wait_for_turn(&request, ttl, candidate, end).await
                 }
                 Ok(None) => Ok(None),
                 Err(status) => Err(status),
@@ -192,7 +219,7 @@ impl Kv {
                 outcome => return outcome,
             };
             if !std::mem::replace(&mut has_warned, true) && !self.time_until(end).is_zero() {
-                let key = key_of(name);
+                let key = key_of(&request.name);
                 tracing::warn!(
                     "still waiting for the lock {key} after an error: {}",
                     status.message
@@ -207,7 +234,7 @@ impl Kv {
     /// Waits with one lease. Revokes it unless it gets the lock.
     async fn wait_for_turn(
         &self,
-        name: &str,
+        request: &LockRequest,
         ttl: Duration,
         LockCandidate { mut lease, reply, revocation }: LockCandidate,
         end: Option<Instant>,
@@ -215,7 +242,7 @@ impl Kv {
         let state = tokio::select! {
             biased;
             () = lease.lost() => return Err(self.lease_lost()),
-            state = self.wait_in_queue(name, reply, end) => state,
+            state = self.wait_in_queue(request, reply, end) => state,
         };
         if lease.remaining().is_zero() {
             return Err(self.lease_lost());
@@ -233,7 +260,7 @@ impl Kv {
             let asked = LeaseTime::starting(self.executor().now());
             let id = lease.id();
             let reply = self
-                .ask_queue(&LockCommand::Prolong { name: name.to_owned(), lease: id, ttl })
+                .ask_queue(&LockCommand::Prolong { name: request.name.clone(), lease: id, ttl })
                 .await?;
             if reply.state != (LockState::Held { token }) {
                 return Err(self.lease_lost());
@@ -241,16 +268,7 @@ impl Kv {
             lease = Lease::keep(self, id, ttl, asked);
         }
         revocation.cancel();
-        Ok(Some(self.hold(name, token, lease)))
-    }
-
-    async fn within<T>(
-        &self,
-        limit: Duration,
-        request: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Status> {
-        let answer = self.executor().timeout(limit, request).await;
-        answer.unwrap_or_else(|| Err(unavailable("the cluster did not answer in time")))
+        Ok(Some(self.hold(&request.name, token, lease)))
     }
 
     fn hold(&self, name: &str, token: u64, lease: Lease) -> Lock {
@@ -346,7 +364,8 @@ impl Lock {
     /// may have held it meanwhile. [`lost`](Self::lost) may report such a loss only after your work
     /// has finished.
     ///
-    /// After another error or a dropped future, the lock behaves as if it had been dropped.
+    /// Waits at most 4 s for the cluster. After another error or a dropped future, the lock is free
+    /// after its time to live at the latest.
     pub async fn release(self) -> Result<(), Status> {
         let key = self.key.clone();
         if self.release_checked().await? {
@@ -362,24 +381,10 @@ impl Lock {
     /// Like [`release`](Self::release), but returns `false` for a lost lock.
     ///
     /// An error says nothing about the work that you have done under the lock.
-    #[compile_once]
     pub async fn release_checked(self) -> Result<bool, Status> {
-        let has_lasted = match self.lease.kv.entry(&self.key).await {
-            // The cluster was formed anew.
-            Err(status) if status.code == Code::FailedPrecondition => false,
-            Err(status) if status.cause == Some(Cause::Unreadable) => {
-                let deletion = self.lease.kv.transaction().when_holding(&self).delete(&self.key);
-                deletion.commit().await?.succeeded
-            }
-            found => found?.1.is_some_and(|entry| entry.modified == self.token),
-        };
-        match self.lease.revoke().await {
-            Ok(()) => self.revocation.into_iter().for_each(UnlockGuard::cancel),
-            Err(status) if has_lasted => return Err(status),
-            // An error must not hide the loss. The lease then ends after its time to live.
-            Err(_) => {}
-        }
-        Ok(has_lasted)
+        let outcome = self.lease.revoke_holding(self.key.as_bytes(), self.token).await;
+        self.revocation.into_iter().for_each(UnlockGuard::cancel);
+        outcome
     }
 }
 

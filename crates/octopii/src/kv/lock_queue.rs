@@ -20,6 +20,23 @@ use crate::client::deny_if_revoked;
 /// Pause after a request that has failed.
 const PAUSE: Duration = Duration::from_millis(200);
 
+/// The name of a lock, and the value that it gets from this holder.
+#[derive(Clone)]
+pub(super) struct LockRequest {
+    pub(super) name: String,
+    value: Vec<u8>,
+}
+
+impl LockRequest {
+    pub(super) fn new(name: &str, value: &[u8]) -> Self {
+        Self { name: name.to_owned(), value: value.to_vec() }
+    }
+
+    fn into_command(self, lease: LockLease, waits: bool) -> LockCommand {
+        LockCommand::Acquire { name: self.name, lease, waits, value: self.value }
+    }
+}
+
 /// A new lease that holds a lock or waits for it.
 pub(super) struct LockCandidate {
     pub(super) lease: Lease,
@@ -32,16 +49,17 @@ impl Kv {
     /// `waits`.
     pub(super) async fn enter(
         &self,
-        name: &str,
+        request: &LockRequest,
         ttl: Duration,
         waits: bool,
     ) -> Result<Option<LockCandidate>, Status> {
         let kv = self.clone();
-        let name = name.to_owned();
+        let request = request.clone();
         let closing = self.delay_close();
         // The task outlives a caller that gives up, so that it can revoke the lease.
-        let entering =
-            self.executor().spawn(async move { (kv.enter_now(name, ttl, waits).await, closing) });
+        let entering = self
+            .executor()
+            .spawn(async move { (kv.enter_now(request, ttl, waits).await, closing) });
         entering
             .await
             .map_or_else(|_| Err(unavailable("the runtime has shut down")), |(entered, _)| entered)
@@ -49,13 +67,12 @@ impl Kv {
 
     async fn enter_now(
         &self,
-        name: String,
+        request: LockRequest,
         ttl: Duration,
         waits: bool,
     ) -> Result<Option<LockCandidate>, Status> {
         let asked = LeaseTime::starting(Instant::now());
-        let command = LockCommand::Acquire { name, lease: LockLease::New(ttl), waits };
-        let reply = self.ask_queue(&command).await?;
+        let reply = self.ask_queue(&request.into_command(LockLease::New(ttl), waits)).await?;
         if reply.state == LockState::Taken {
             return Ok(None);
         }
@@ -69,16 +86,11 @@ impl Kv {
     #[compile_once]
     pub(super) async fn acquire(
         &self,
-        name: &str,
+        request: &LockRequest,
         lease: u64,
         waits: bool,
     ) -> Result<LockReply, Status> {
-        let command = LockCommand::Acquire {
-            name: name.to_owned(),
-            lease: LockLease::Existing(lease),
-            waits,
-        };
-        self.ask_queue(&command).await
+        self.ask_queue(&request.clone().into_command(LockLease::Existing(lease), waits)).await
     }
 
     #[compile_once]
@@ -92,7 +104,7 @@ impl Kv {
     #[compile_once]
     pub(super) async fn wait_in_queue(
         &self,
-        name: &str,
+        request: &LockRequest,
         mut reply: LockReply,
         end: Option<Instant>,
     ) -> Result<LockState, Status> {
@@ -109,7 +121,7 @@ impl Kv {
             // If this node was frozen beyond the end, another node may have refused the lease
             // meanwhile.
             if !self.time_until(end).is_zero() {
-                reply = self.acquire(name, reply.lease, true).await?;
+                reply = self.acquire(request, reply.lease, true).await?;
             }
         }
         Ok(reply.state)
@@ -142,6 +154,15 @@ impl Kv {
             }
             self.pause(None).await?;
         }
+    }
+
+    pub(super) async fn within<T>(
+        &self,
+        limit: Duration,
+        request: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let answer = self.executor().timeout(limit, request).await;
+        answer.unwrap_or_else(|| Err(unavailable("the cluster did not answer in time")))
     }
 
     /// Waits before another attempt, but only until `end`.

@@ -9,7 +9,8 @@ use octopii::{Code, Kv, OctopiiNode, testing};
 use octopii_raft::{
     DiskStateMachine, KvCommand, KvStore, MachineError, Rejected, StateView, StateWriter,
 };
-use octopii_testkit::{eventually, simulated};
+use octopii_testkit::{eventually, loopback, simulated};
+use tokio::time::Instant;
 
 use crate::fixture;
 use crate::kv::with_cluster;
@@ -206,6 +207,79 @@ async fn release_tells_whether_the_lock_has_lasted() {
         assert!(!first.release_checked().await.unwrap());
         assert!(second.release_checked().await.unwrap());
         assert_eq!(kv.get("locks/job").await.unwrap(), None);
+    })
+    .await;
+}
+
+#[simulated]
+async fn value_goes_with_the_lock() {
+    with_cluster(3, async |nodes, client| {
+        upgrade(nodes).await;
+        let kv = client.kv();
+        let observer = nodes[0].kv();
+        assert_eq!(observer.lock_holder("job").await.unwrap(), None);
+        let (first, holder) = tokio::join!(
+            kv.lock_with_value("job", "web1", LONG),
+            observer.next_lock_holder("job", None),
+        );
+        let first = first.unwrap();
+        let holder = holder.unwrap().unwrap();
+        assert_eq!((&holder.value[..], holder.token), (&b"web1"[..], first.token()));
+
+        let (second, next, ()) = tokio::join!(
+            kv.lock_with_value("job", "web2", LONG),
+            observer.next_lock_holder("job", Some(&holder)),
+            async {
+                waiters(&kv, "job", 1).await;
+                assert_eq!(observer.lock_holder("job").await.unwrap().as_ref(), Some(&holder));
+                first.release().await.unwrap();
+            },
+        );
+        let second = second.unwrap();
+        let next = next.unwrap().expect("the lock is never free between two holders");
+        assert_eq!((&next.value[..], next.token), (&b"web2"[..], second.token()));
+
+        second.release().await.unwrap();
+        assert_eq!(observer.next_lock_holder("job", Some(&next)).await.unwrap(), None);
+    })
+    .await;
+}
+
+#[simulated]
+async fn value_of_a_lock_has_a_limit() {
+    with_cluster(1, async |nodes, client| {
+        upgrade(nodes).await;
+        let kv = client.kv();
+        let error = kv.lock_with_value("job", [1; 4097], LONG).await.unwrap_err();
+        assert_eq!(error.code, Code::FailedPrecondition);
+        assert!(error.message.contains("at most 4 KiB"), "{error}");
+        let lock = kv.try_lock_with_value("job", [1; 4096], LONG, Duration::ZERO).await.unwrap();
+        assert!(lock.is_some());
+    })
+    .await;
+}
+
+#[simulated]
+async fn leaving_in_an_outage_takes_seconds_and_is_completed_afterwards() {
+    with_cluster(3, async |nodes, client| {
+        upgrade(nodes).await;
+        let kv = client.kv();
+        let lock = kv.lock_with_ttl("job", LONG).await.unwrap();
+        let holder = kv.lock_holder("job").await.unwrap();
+        let lease = kv.lease(LONG).await.unwrap();
+        lease.put("member", "up").await.unwrap();
+
+        let (next, ()) = tokio::join!(kv.next_lock_holder("job", holder.as_ref()), async {
+            loopback::drop_where(|_, _, _| true);
+            let start = Instant::now();
+            let (released, revoked) = tokio::join!(lock.release(), lease.revoke());
+            assert!(released.is_err() && revoked.is_err());
+            assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+            loopback::repair();
+        });
+        assert_eq!(next.unwrap(), None);
+        eventually("the end of the lease", async || kv.get("member").await.unwrap().is_none())
+            .await;
     })
     .await;
 }

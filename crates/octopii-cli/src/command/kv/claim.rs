@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use octopii::internal::Cause;
 use octopii::kv::{KeyRange, Lease, Lock};
 use octopii::{Code, Kv, Status};
 use tokio::time::sleep;
@@ -20,12 +19,13 @@ impl KeyClaim {
     pub(super) async fn lock(
         kv: &Kv,
         name: &str,
+        value: &[u8],
         ttl: Duration,
         wait: Option<Duration>,
     ) -> Result<Self, Failure> {
         let lock = match wait {
-            Some(wait) => kv.try_lock(name, ttl, wait).await?,
-            None => Some(kv.lock_with_ttl(name, ttl).await?),
+            Some(wait) => kv.try_lock_with_value(name, value, ttl, wait).await?,
+            None => Some(kv.lock_with_value(name, value, ttl).await?),
         };
         let taken = format!(
             "another process has the lock, or has set the key locks/{name}: try later, or raise --wait"
@@ -63,23 +63,10 @@ impl KeyClaim {
 
     /// Ends the claim, and returns whether it has lasted. The news of a loss can arrive after the
     /// end of the command.
-    pub(super) async fn release(self, kv: &Kv) -> Result<bool, Status> {
+    pub(super) async fn release(self) -> Result<bool, Status> {
         match self {
             Self::Lock(lock) => lock.release_checked().await,
-            Self::Key { lease, key, revision } => {
-                let has_lasted = match unchanged_at(kv, &key, revision).await {
-                    Err(status) if status.cause == Some(Cause::Unreadable) => {
-                        let deletion = kv.transaction().when_revision(&key, revision).delete(&key);
-                        deletion.commit().await?.succeeded
-                    }
-                    unchanged => unchanged?.is_some(),
-                };
-                // Otherwise, the lease has no key any more.
-                if has_lasted {
-                    lease.revoke().await?;
-                }
-                Ok(has_lasted)
-            }
+            Self::Key { lease, key, revision } => lease.revoke_holding(&key, revision).await,
         }
     }
 }

@@ -72,7 +72,7 @@ pub(super) async fn run(
         Ok(GuardReport::Failed(reason)) => Err(cannot_run(io::Error::other(reason))),
         Err(failure) => Err(failure),
     };
-    match claim.release(kv).await {
+    match claim.release().await {
         Ok(true) => {}
         Ok(false) => {
             return outcome.and(Err(Failure::failed(format!(
