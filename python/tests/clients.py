@@ -1,4 +1,4 @@
-"""The four clients behind one interface, for `test_contract.py`.
+"""All clients behind one interface, for `test_contract.py`.
 
 Each operation starts a `Job`, so that all clients can meet the same fault at the same time.
 """
@@ -14,6 +14,7 @@ import uuid
 from enum import IntEnum
 from pathlib import Path
 
+from bridge import bridged_client
 from conftest import node_address
 
 import octopii
@@ -144,11 +145,13 @@ class Rust(Program):
 class Python:
     """The package. Each job has its own client, which begins with the first node."""
 
+    create = staticmethod(octopii.Client)
+
     def __init__(self, urls, token):
         self.urls, self.token = urls, token
 
     def run(self, use):
-        client = octopii.Client(self.urls, token=self.token, timeout=TIMEOUT)
+        client = self.create(self.urls, token=self.token, timeout=TIMEOUT)
         ends = {
             octopii.OutcomeUnknown: End.UNKNOWN,
             octopii.Unavailable: End.UNAVAILABLE,
@@ -209,6 +212,10 @@ class Python:
                     lock.check()
 
         return self.run(use)
+
+
+class AsyncPython(Python):
+    create = staticmethod(bridged_client)
 
 
 class Ended(Exception):

@@ -13,6 +13,7 @@ import uuid
 
 import httpx
 import pytest
+from bridge import bridged_client
 
 import octopii
 
@@ -142,6 +143,14 @@ def shared_cluster(tmp_path_factory):
 def cluster(shared_cluster):
     shared_cluster.start()
     return shared_cluster
+
+
+@pytest.fixture(params=["_blocking", "_async"])
+def each_client(request, monkeypatch):
+    """Runs a test twice, the second time with `AsyncClient` as `Client`. Returns its package."""
+    if request.param == "_async":
+        monkeypatch.setattr(octopii, "Client", bridged_client)
+    return f"octopii.{request.param}"
 
 
 @pytest.fixture

@@ -17,6 +17,8 @@ from conftest import Cluster, free_addresses
 
 import octopii
 
+pytestmark = pytest.mark.usefixtures("each_client")
+
 Names = dict[str, list[str]]
 
 
@@ -124,7 +126,11 @@ def test_tls_is_for_the_name(names: Names, monkeypatch: pytest.MonkeyPatch) -> N
         assert (request.url.host, request.extensions["sni_hostname"]) == ("::1", "kv.test")
         return httpx.Response(200, json={"revision": "7"})
 
+    async def send_async(*arguments: Any, **options: bool) -> httpx.Response:
+        return send(*arguments, **options)
+
     names["kv.test"] = ["::1"]
+    monkeypatch.setattr(httpx.AsyncClient, "send", send_async)
     monkeypatch.setattr(httpx.Client, "send", send)
     assert octopii.Client("https://kv.test", token="t").kv.put("a", "1") == 7
 

@@ -1,4 +1,4 @@
-"""The contract of keys, retries, watches, leases and locks, for all four clients.
+"""The contract of keys, retries, watches, leases and locks, for all clients.
 
 Each scenario runs the clients at once, on keys of their own, against the same fault. They begin
 with the leader, so a fault of that node hits their connections too.
@@ -7,7 +7,7 @@ with the leader, so a fault of that node hits their connections too.
 import time
 
 import pytest
-from clients import Command, End, Http, Python, Rust
+from clients import AsyncPython, Command, End, Http, Python, Rust
 from conftest import WITHOUT_UDP, wait_for
 from faults import ClusterWithoutUdp, FaultyCluster
 
@@ -74,6 +74,7 @@ class Scene:
             f"{key}-command": Command(self.urls),
             f"{key}-http": Http(self.urls, cluster.token),
             f"{key}-python": Python(self.urls, cluster.token),
+            f"{key}-asyncio": AsyncPython(self.urls, cluster.token),
         }
         self.observer = cluster.client(self.urls[::-1], token=cluster.operator_token, timeout=15)
         self.kv = self.observer.kv
@@ -152,7 +153,7 @@ def test_keys_and_conditions(scene):
     scene.all("get", "/a").end_with(End.MISSING)
     scene.all("put", "/a", "1", if_revision=0).end_with(End.DONE)
     scene.all("put", "/a", "2", if_revision=0).end_with(End.REFUSED)
-    assert [job.lines for job in scene.all("get", "/a").end_with(End.DONE).values()] == [["1"]] * 4
+    assert [job.lines for job in scene.all("get", "/a").end_with(End.DONE).values()] == [["1"]] * 5
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "cut_off"])

@@ -1,4 +1,4 @@
-"""Forks and asyncio, against a real cluster."""
+"""`Client` across forks and in the threads of asyncio, against a real cluster."""
 
 import asyncio
 import contextlib

@@ -3,12 +3,16 @@
 import http.server
 import json
 import threading
+import time
+from types import SimpleNamespace
 
 import httpx
 import pytest
 from conftest import wait_for
 
 import octopii
+
+pytestmark = pytest.mark.usefixtures("each_client")
 
 URLS = ["http://127.0.0.1:1", "http://127.0.0.1:2"]
 REFUSED, LOST = httpx.ConnectError("refused"), httpx.ReadError("lost")
@@ -136,7 +140,7 @@ def test_watch_gives_up_at_a_server_that_answers_with_a_page(monkeypatch):
 
 
 @pytest.mark.parametrize("failure", [(404, "not_found"), (503, "unavailable")])
-def test_lease_is_renewed_until_it_is_lost(failure, monkeypatch):
+def test_lease_is_renewed_until_it_is_lost(failure, each_client, monkeypatch):
     def later(request):
         return ok({"id": "5"}) if request.method == "DELETE" else error(*failure)
 
@@ -148,14 +152,14 @@ def test_lease_is_renewed_until_it_is_lost(failure, monkeypatch):
 
     client, requests = scripted(*[ok({"id": "5"})] * 6, later)
     # Only requests take time, so a slow machine cannot lose the lease.
-    monkeypatch.setattr("octopii._lease._now", lambda: len(requests) / 8)
+    monkeypatch.setattr(f"{each_client}.lease._now", lambda: len(requests) / 8)
     with pytest.raises(octopii.LeaseLost), client.kv.lease(ttl=0.5) as lease:
         wait_for(lambda: is_lost(lease))
     assert [request.url.path for request in requests[1:7]] == ["/v1/leases/5/renew"] * 6
     assert any(request.method == "DELETE" for request in requests)
 
 
-def test_wait_for_a_lock_outlasts_a_late_failover(monkeypatch):
+def test_wait_for_a_lock_outlasts_a_late_failover(each_client, monkeypatch):
     now = 0.0
 
     def answer(request):
@@ -175,15 +179,16 @@ def test_wait_for_a_lock_outlasts_a_late_failover(monkeypatch):
             raise httpx.ReadTimeout("silent")
         return error(409, "lock_held") if now < 200 else ok({"key": "locks/a", "token": "9"})
 
-    monkeypatch.setattr("time.monotonic", lambda: now)
-    monkeypatch.setattr("octopii._lock._LONGEST_WAIT", 60)
+    for module in ("nodes", "lock"):
+        monkeypatch.setattr(f"{each_client}.{module}.time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(f"{each_client}.lock._LONGEST_WAIT", 60)
     with scripted(answer, timeout=30)[0].kv.lock("a", ttl=3600) as lock:
         assert lock.token == 9
 
 
-def test_end_of_a_block_reports_a_lost_key_but_no_failed_release(caplog, monkeypatch):
-    monkeypatch.setattr("octopii._lock.LAST_ATTEMPT", 0.1)
-    monkeypatch.setattr("octopii._lease.LAST_ATTEMPT", 0.1)
+def test_end_of_a_block_reports_a_lost_key_but_no_failed_release(caplog, each_client, monkeypatch):
+    monkeypatch.setattr(f"{each_client}.lock.LEAVING", 0.5)
+    monkeypatch.setattr(f"{each_client}.lock._LAST_ATTEMPT", 0.1)
 
     def hold(*answers):
         granted = ok({"id": "5"}), ok({"key": "locks/a", "token": "9"})
@@ -198,6 +203,54 @@ def test_end_of_a_block_reports_a_lost_key_but_no_failed_release(caplog, monkeyp
     assert "lease 5, so its keys and locks remain for up to 3600 s" in caplog.text
     hold(REFUSED)
     assert "cannot confirm that the lock locks/a was held" in caplog.text
+
+
+@pytest.mark.parametrize("block", ["lease", "lock"])
+def test_leaving_in_an_outage_takes_seconds_and_is_completed_afterwards(block):
+    def answer(request):
+        if is_down:
+            raise REFUSED
+        if request.method == "DELETE":
+            revoked.append(request.url.path)
+        return ok({"id": "5", **lock_key("9"), "token": "9"})
+
+    is_down, revoked = False, []
+    kv = scripted(answer, timeout=240)[0].kv
+    with kv.lease(ttl=3600) if block == "lease" else kv.lock("a", ttl=3600):
+        is_down, start = True, time.monotonic()
+    assert time.monotonic() - start < 60
+    is_down = False
+    assert wait_for(lambda: revoked) == ["/v1/leases/5"]
+
+
+def test_observer_reads_again_after_a_compaction_or_an_outage(each_client, monkeypatch):
+    def listing(revision, **values):
+        entries = [{**lock_key("1"), "key": key, "value": value} for key, value in values.items()]
+        return ok({"revision": str(revision), "entries": entries, "more": False})
+
+    def answer(request):
+        if len(answers) == 2 and request.url.path != "/v1/kv":
+            raise REFUSED
+        return answers.pop(0)
+
+    ready = "ready", {"revision": "4"}
+    removal = "change", {"revision": "5", "events": [{"key": "a", "value": None}]}
+    compacted = "error", {"code": "compacted", "message": ""}
+    answers = [
+        listing(4, a="1", b="1"),
+        stream(ready, removal, compacted),
+        listing(8, b="1"),
+        listing(9, b="2"),
+        error(403, "permission_denied"),
+    ]
+    monkeypatch.setattr(f"{each_client}.watch._COMMENT_PERIOD", 0)
+    states = scripted(answer, timeout=0.5)[0].kv.observe()
+    expected = [{b"a": b"1", b"b": b"1"}, {b"b": b"1"}, {b"b": b"2"}]
+    assert [next(states) for _ in expected] == expected
+    with pytest.raises(octopii.Error, match="permission_denied"):
+        next(states)
+    with pytest.raises(octopii.Unavailable):
+        next(scripted(REFUSED, timeout=0.1)[0].kv.observe())
 
 
 @pytest.mark.parametrize("wait", [None, 0.3])
@@ -218,8 +271,8 @@ def test_lock_without_a_cluster_is_unavailable(wait):
         OSError("from a transport"),
     ],
 )
-def test_unreadable_response_is_a_failure_of_its_node(garbage, monkeypatch):
-    monkeypatch.setattr("octopii._watch._COMMENT_PERIOD", 0)
+def test_unreadable_response_is_a_failure_of_its_node(garbage, each_client, monkeypatch):
+    monkeypatch.setattr(f"{each_client}.watch._COMMENT_PERIOD", 0)
     assert scripted(garbage, ok({"revision": "7"}))[0].kv.put("a", "1") == 7
     client = scripted(garbage, timeout=0.05)[0]
     kv = client.kv

@@ -116,7 +116,7 @@ def test_python_calls_the_service_of_the_guide(tmp_path, monkeypatch, capsys):
 
 
 def test_examples_of_the_guide(cluster, capsys):
-    headings = ["Keys", "Watches", "Leases and locks", "asyncio"]
+    headings = ["Keys", "Watches", "Leases and locks", "Elections"]
     with cluster.client() as client:
         names = {"kv": client.kv}
         for heading in headings:

@@ -12,6 +12,8 @@ from test_manual import PYTHON, blocks
 
 import octopii
 
+pytestmark = pytest.mark.usefixtures("each_client")
+
 LARGE = os.urandom((8 << 20) + 1000)
 """It needs two requests."""
 

@@ -10,6 +10,8 @@ from conftest import wait_for
 import octopii
 from octopii import Change, Event
 
+pytestmark = pytest.mark.usefixtures("each_client")
+
 ODD = [b".", b"..", b"a/../b", b"/", b"a b+c%41?x=#&", b"\xff\0", "é\u2028\x85\n".encode()]
 
 
@@ -127,6 +129,39 @@ def test_lock_excludes_and_fences(kv, key):
     assert wait_for(lambda: tokens)[0] > lock.token
     assert not lock.transaction().put(key, "stale").commit().succeeded
     rival.join()
+
+
+def test_others_see_the_value_of_each_holder(kv, key):
+    name, is_seen = key.decode(), threading.Event()
+
+    def follow():
+        with kv.lock(name, value=b"\xff", ttl=60):
+            is_seen.wait(60)
+
+    with kv.lock(f"{name}-longer", value="other", ttl=60):
+        holders = kv.observe_holder(name)
+        assert next(holders) is kv.holder(name) is None
+        with kv.lock(name, value="web1", ttl=60) as lock:
+            assert next(holders) == kv.holder(name) == octopii.Holder(b"web1", lock.token)
+            threading.Thread(target=follow, daemon=True).start()
+            wait_for(lambda: kv.list(f"lock-queue/{name}/").entries)
+        second = next(holders)
+        assert (second.value, second) == (b"\xff", kv.holder(name))
+        is_seen.set()
+        assert next(holders) is None
+        holders.close()
+    with pytest.raises(octopii.Error, match="4 KiB"), kv.lock(name, value=bytes(4097)):
+        pass
+
+
+def test_observer_gets_the_keys_at_once_and_after_each_change(kv, key):
+    a, b = key + b"a", key + b"b"
+    kv.put(a, "1")
+    states = kv.observe(key)
+    first = next(states)
+    kv.transaction().delete(a).put(b, "").commit()
+    assert (next(states), first) == ({b: b""}, {a: b"1"})
+    states.close()
 
 
 def test_exception_frees_the_lock(kv, key):

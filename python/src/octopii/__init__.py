@@ -1,9 +1,24 @@
 """Use an Octopii cluster from Python: the key-value store, calls, files and releases.
 
-`Client` talks to the HTTP port of the nodes. `send` and `get` run the command `octopii`.
+`Client` and `AsyncClient` talk to the HTTP port of the nodes. `send` and `get` run the command
+`octopii`.
 """
 
-from ._client import Client, Method
+from ._answers import Change, Committed, Event, Holder, Listing, Method
+from ._async.client import AsyncClient
+from ._async.lease import AsyncLease
+from ._async.lock import AsyncLock
+from ._async.releases import AsyncReleases
+from ._async.store import AsyncStore
+from ._async.transaction import AsyncTransaction
+from ._async.watch import AsyncWatch
+from ._blocking.client import Client
+from ._blocking.lease import Lease
+from ._blocking.lock import Lock
+from ._blocking.releases import Releases
+from ._blocking.store import Store
+from ._blocking.transaction import Transaction
+from ._blocking.watch import Watch
 from ._errors import (
     Compacted,
     ConditionFailed,
@@ -14,17 +29,19 @@ from ._errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from ._lease import Lease
-from ._lock import Lock
-from ._releases import Release, Releases, Rollout
 from ._results import ByteProgress, Progress, Receipt
-from ._store import Listing, Store
-from ._transaction import Committed, Transaction
 from ._transfer import TransferError, TransferTimeout, get, get_async, send, send_async
 from ._values import Entry
-from ._watch import Change, Event, Watch
+from ._versions import Release, Rollout
 
 __all__ = [
+    "AsyncClient",
+    "AsyncLease",
+    "AsyncLock",
+    "AsyncReleases",
+    "AsyncStore",
+    "AsyncTransaction",
+    "AsyncWatch",
     "ByteProgress",
     "Change",
     "Client",
@@ -34,6 +51,7 @@ __all__ = [
     "Entry",
     "Error",
     "Event",
+    "Holder",
     "Lease",
     "LeaseLost",
     "Listing",

@@ -41,6 +41,6 @@ class Node:
 
     def aim(self, request: httpx.Request) -> None:
         """Sends a request to the address. TLS and the header `Host` keep the name."""
-        if self.addresses:
+        if self.addresses and self.addresses[0] != request.url.host:
             request.extensions["sni_hostname"] = request.url.raw_host.decode()
             request.url = request.url.copy_with(host=self.addresses[0])

@@ -2,16 +2,20 @@
 
 import json
 import math
-import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
-from ._errors import Error, LeaseLost, LockHeld, NotFound, OutcomeUnknown, Unavailable
-from ._lease import LAST_ATTEMPT, LOG, Lease
-from ._nodes import Nodes, Repeat
-from ._transaction import Transaction
-from ._values import segment
+from .._errors import Error, LeaseLost, LockHeld, NotFound, OutcomeUnknown, Unavailable
+from .._values import Data, encode, segment, to_bytes
+from . import runtime
+from .connections import Lane
+from .lease import LEAVING, LOG, AsyncLease
+from .nodes import AsyncNodes, Repeat
+from .transaction import AsyncTransaction
+
+_LAST_ATTEMPT = 1.0
+"""Seconds for the end of a lease, after the cluster has already left a question open."""
 
 _LONGEST_WAIT = 3600.0
 """Longest wait that a node accepts for one request, in seconds."""
@@ -20,10 +24,10 @@ _RENEWAL_PERIOD = 1.0
 """Seconds between the renewals for a lock. They show a silent node, and a lost key."""
 
 
-class Lock:
+class AsyncLock:
     """A lock that this process holds, as long as its lease lives and its key is unchanged."""
 
-    def __init__(self, nodes: Nodes, lease: Lease, key: str, token: int) -> None:
+    def __init__(self, nodes: AsyncNodes, lease: AsyncLease, key: str, token: int) -> None:
         self._nodes = nodes
         self.lease = lease
         self.key = key
@@ -34,25 +38,31 @@ class Lock:
         """Raises `LeaseLost` if another process may hold the lock. Sends no request."""
         self.lease.check()
 
-    def transaction(self) -> Transaction:
+    def transaction(self) -> AsyncTransaction:
         """Returns a transaction that succeeds only while this holder has the lock."""
         self.lease._check_process()
-        return Transaction(self._nodes).when_revision(self.key, self.token)
+        return AsyncTransaction(self._nodes).when_revision(self.key, self.token)
 
 
-@contextmanager
-def locked(
-    nodes: Nodes, name: str, ttl: float, wait: float | None, cancel: threading.Event
-) -> Iterator[Lock]:
-    lock = _Waiter(nodes, name, wait, cancel).acquire(ttl)
-    lease, timeout = lock.lease, None
+def key_of(name: str) -> bytes:
+    if not name:
+        raise ValueError("a key or name cannot be empty")
+    return b"locks/" + to_bytes(name)
+
+
+@asynccontextmanager
+async def locked(
+    nodes: AsyncNodes, name: str, value: Data, ttl: float, wait: float | None, cancel: runtime.Event
+) -> AsyncIterator[AsyncLock]:
+    lock = await _Waiter(nodes, name, value, wait, cancel).acquire(ttl)
+    lease, timeout = lock.lease, LEAVING
     lease._lock = lock.key, lock.token
     try:
-        yield lock
-        lease.check()
+        async with lease._guard():
+            yield lock
         try:
             # The key can have changed since the last renewal.
-            lease._check_lock()
+            await lease._check_lock(LEAVING)
         except LeaseLost:
             raise
         except Error as error:
@@ -61,40 +71,45 @@ def locked(
                 lock.key,
                 error,
             )
-            timeout = LAST_ATTEMPT
+            timeout = _LAST_ATTEMPT
     finally:
-        lease._end(timeout)
+        await lease._end(timeout)
 
 
 class _Waiter:
-    def __init__(self, nodes: Nodes, name: str, wait: float | None, cancel: threading.Event):
+    def __init__(
+        self, nodes: AsyncNodes, name: str, value: Data, wait: float | None, cancel: runtime.Event
+    ) -> None:
         if wait is not None and math.isnan(wait):
             raise ValueError("wait must be a number of seconds, or None")
         self._nodes, self._name, self._cancel = nodes, name, cancel
         self._path = f"locks/{segment(name)}"
+        # Nodes of 0.1.6 refuse the field.
+        self._value = {"value": encode(value)} if to_bytes(value) else {}
         self._end = time.monotonic() + (math.inf if wait is None else wait)
         # Without a time limit, a wrong address must not look like a lock that is taken.
         self._is_patient = wait is not None
 
-    def acquire(self, ttl: float) -> Lock:
+    async def acquire(self, ttl: float) -> AsyncLock:
         """Waits through outages. A lease that ends in one is replaced."""
         while True:
             try:
-                return self._wait_with(Lease(self._nodes, ttl, _RENEWAL_PERIOD, self._check))
+                lease = await AsyncLease._grant(self._nodes, ttl, _RENEWAL_PERIOD, self._check)
+                return await self._wait_with(lease)
             except (Unavailable, OutcomeUnknown, LeaseLost) as error:
                 self._check()
                 if not (self._is_patient and _left(self._end)):
                     raise Unavailable(f"cannot take the lock {self._name!r}: {error}") from error
                 LOG.warning("still waiting for the lock %r after an error: %s", self._name, error)
-                self._cancel.wait(0.2)
+                await runtime.wait(self._cancel, 0.2)
 
-    def _wait_with(self, lease: Lease) -> Lock:
+    async def _wait_with(self, lease: AsyncLease) -> AsyncLock:
         """Ends the lease unless it gets the lock, so that no delayed request can take it later."""
         self._is_patient = True
         try:
             while True:
                 try:
-                    lock = self._ask(lease, min(self._end, time.monotonic() + _LONGEST_WAIT))
+                    lock = await self._ask(lease, min(self._end, time.monotonic() + _LONGEST_WAIT))
                 except LockHeld:
                     if _left(self._end):
                         continue
@@ -106,26 +121,32 @@ class _Waiter:
                 lease.check()
                 return lock
         except BaseException:
-            last = time.monotonic() + LAST_ATTEMPT
-            lease._end(self._nodes.timeout, lambda: None if _left(last) else self._check())
+            await lease._end(LEAVING)
             raise
 
-    def _ask(self, lease: Lease, until: float) -> Lock:
+    async def _ask(self, lease: AsyncLease, until: float) -> AsyncLock:
         # After a failover, the next node must answer within the time of the same request.
         def body() -> bytes:
             wait_ms = round(_left(until) * 1000)
-            return json.dumps({"lease": str(lease.id), "wait_ms": wait_ms}).encode()
+            return json.dumps({"lease": str(lease.id), "wait_ms": wait_ms, **self._value}).encode()
 
         def check() -> None:
             self._check()
             lease.check()
 
-        def read(held: dict[str, str]) -> Lock:
-            return Lock(self._nodes, lease, held["key"], int(held["token"]))
+        def read(held: dict[str, str]) -> AsyncLock:
+            return AsyncLock(self._nodes, lease, held["key"], int(held["token"]))
 
         wait = _left(until)
-        return self._nodes.ask(
-            "POST", self._path, Repeat.FREELY, read, body=body, wait=wait, check=check
+        return await self._nodes.ask(
+            "POST",
+            self._path,
+            Repeat.FREELY,
+            read,
+            lane=Lane.WAITS,
+            body=body,
+            wait=wait,
+            check=check,
         )
 
     def _check(self) -> None:

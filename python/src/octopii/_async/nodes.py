@@ -1,16 +1,12 @@
-"""Requests that fail over between nodes.
-
-All retries are here. httpx cannot interrupt a wait, so a cancellable request has its own thread.
-"""
+"""Requests that fail over between nodes. All retries are here."""
 
 import functools
 import json
 import os
 import random
-import threading
 import time
 import uuid
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from concurrent import futures
 from dataclasses import replace
 from enum import Enum, auto
@@ -20,9 +16,11 @@ from urllib.parse import urlencode
 
 import httpx
 
-from ._addresses import Node
-from ._connections import Connections
-from ._errors import ConditionFailed, Error, NotFound, OutcomeUnknown, Unavailable, error_of
+from .._addresses import Node
+from .._errors import ConditionFailed, Error, NotFound, OutcomeUnknown, Unavailable, error_of
+from .._threads import in_thread
+from . import runtime
+from .connections import AsyncConnections, Lane
 
 T = TypeVar("T")
 
@@ -35,6 +33,9 @@ MAX_TIMEOUT = 240.0
 _MAX_PATH = 60_000
 """Longest path with its query, in bytes. The head of a request has at most 64 KiB."""
 
+_LARGE_BODY = 1 << 18
+"""Size from which decoding a response would hold up an event loop, in bytes."""
+
 _CHECK_PERIOD = 0.05
 """Time after which a waiting request notices that it should end or move, in seconds."""
 
@@ -44,6 +45,9 @@ _REVISION = "Octopii-Revision"
 _NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
 _REFUSED_FOR_NOW = ("unavailable", "resource_exhausted", "timeout", "invalid_range")
 """Codes that another node need not share. A range is invalid where a copy has been cut short."""
+
+_Attempts = dict[str, runtime.Job[httpx.Response]]
+"""Attempts that are given up, by their node. A wait for a lock keeps its place through them."""
 
 
 class Repeat(Enum):
@@ -57,11 +61,11 @@ class Repeat(Enum):
     """It fails with `OutcomeUnknown`."""
 
 
-class Nodes:
+class AsyncNodes:
     """The nodes of a cluster. Requests go to one node until it fails."""
 
     def __init__(
-        self, urls: Sequence[str], connections: Connections, timeout: float, *, resolves: bool
+        self, urls: Sequence[str], connections: AsyncConnections, timeout: float, *, resolves: bool
     ) -> None:
         self._urls, self._resolves = urls, resolves
         self._connections = connections
@@ -71,7 +75,7 @@ class Nodes:
         self._revision = 0
         self.timeout = timeout
 
-    def ask(
+    async def ask(
         self, method: str, path: str, repeat: Repeat, read: Callable[[Any], T], **options: Any
     ) -> T:
         """Like `request`, but `read` gets the JSON of the response."""
@@ -81,19 +85,41 @@ class Nodes:
                 raise ValueError("expected JSON, but got a stream")
             return read(response.json())
 
-        return self.request(method, path, repeat, read_json, **options)
+        return await self.request(method, path, repeat, read_json, **options)
 
-    def request(
+    async def request(
         self,
         method: str,
         path: str,
         repeat: Repeat,
         read: Callable[[httpx.Response], T],
         *,
+        lane: Lane = Lane.DATA,
+        timeout: float | None = None,
+        **options: Any,
+    ) -> T:
+        """Waits for a turn in `lane`, and then calls `_request`. Each may take `timeout`."""
+        timeout = self.timeout if timeout is None else timeout
+        attempts: _Attempts = {}
+        try:
+            async with self._connections.turn(lane, timeout):
+                return await self._request(method, path, repeat, read, timeout, attempts, **options)
+        finally:
+            for attempt in attempts.values():
+                attempt.abandon(httpx.Response.aclose)
+
+    async def _request(
+        self,
+        method: str,
+        path: str,
+        repeat: Repeat,
+        read: Callable[[httpx.Response], T],
+        timeout: float,
+        attempts: _Attempts,
+        *,
         query: Mapping[str, bytes | int | None] | None = None,
         headers: Mapping[str, str] | None = None,
         body: bytes | Callable[[], bytes] = b"",
-        timeout: float | None = None,
         wait: float = 0,
         needs_start: bool = False,
         check: Callable[[], None] | None = None,
@@ -107,7 +133,6 @@ class Nodes:
         With `check`, the request ends as soon as that raises an exception. It also moves on when
         another request has failed at its node, because it cannot tell a frozen node from a wait.
         """
-        timeout = self.timeout if timeout is None else timeout
         latest_start = time.monotonic() + timeout
         end, pause = latest_start + wait, 0.02
         # A stalled node must leave time for the others, if they can take over.
@@ -121,13 +146,12 @@ class Nodes:
             headers["Idempotency-Key"] = uuid.uuid4().hex
         may_have_run = False
         failures: dict[str, Error | httpx.RequestError] = {}
-        attempts: dict[str, futures.Future[httpx.Response]] = {}
         while (left := end - time.monotonic()) > 0:
             node = self._current
             content = body() if callable(body) else body
             try:
                 http = self._connections.pool()
-                node = self._resolved(node, min(left, timeout / 3), check)
+                node = await self._resolved(node, min(left, timeout / 3), check)
                 left = max(end - time.monotonic(), _CHECK_PERIOD)
                 limits = httpx.Timeout(min(left, share), connect=min(left, timeout / 3))
                 headers[_REVISION] = str(self._revision)
@@ -140,13 +164,9 @@ class Nodes:
                 )
                 node.aim(request)
                 send = functools.partial(self._send, http, request)
-                response = self._await(send, node, attempts, check) if check else send()
-                try:
-                    return read(response)
-                except MALFORMED as error:
-                    response.close()
-                    message = f"the response is truncated, or is not from Octopii: {error!r}"
-                    raise httpx.DecodingError(message) from error
+                if check:
+                    return await _read(await self._send_checked(send, node, attempts, check), read)
+                return await _read(await send(), read)
             except httpx.RequestError as error:
                 may_have_run |= not isinstance(error, _NOT_SENT)
                 failures[node.name] = error
@@ -165,7 +185,9 @@ class Nodes:
                 break
             if needs_start and not may_have_run and time.monotonic() >= latest_start:
                 break
-            time.sleep(min(random.uniform(pause / 2, pause), max(end - time.monotonic(), 0)))
+            await runtime.sleep(
+                min(random.uniform(pause / 2, pause), max(end - time.monotonic(), 0))
+            )
             pause = min(2 * pause, 0.5)
         reasons = "; ".join(f"{url}: {str(why) or repr(why)}" for url, why in failures.items())
         if may_have_run and repeat is not Repeat.FREELY:
@@ -191,10 +213,10 @@ class Nodes:
                 replace(node, addresses=rest) if rest else Node(after, self._urls[after])
             )
 
-    def _resolved(self, node: Node, limit: float, check: Callable[[], None] | None) -> Node:
+    async def _resolved(self, node: Node, limit: float, check: Callable[[], None] | None) -> Node:
         if node.addresses or not self._resolves:
             return node
-        found = self._look_up(node, limit, check) if node.has_host_name else node.resolved()
+        found = await self._look_up(node, limit, check) if node.has_host_name else node.resolved()
         for address in found.addresses:
             self._votes[replace(node, addresses=(address,)).name] = Fraction(
                 1, len(found.addresses)
@@ -203,7 +225,7 @@ class Nodes:
             self._current = found
         return found
 
-    def _look_up(self, node: Node, limit: float, check: Callable[[], None] | None) -> Node:
+    async def _look_up(self, node: Node, limit: float, check: Callable[[], None] | None) -> Node:
         """Resolves a name in a thread, because `getaddrinfo` has no timeout.
 
         A lookup that is given up serves the next attempt, so each name has only one at a time. As
@@ -218,7 +240,7 @@ class Nodes:
                 # Python starts no thread while it exits.
                 return node.resolved()
         end = time.monotonic() + limit
-        while not futures.wait([lookup], _CHECK_PERIOD).done:
+        while not await runtime.wait_for_thread(lookup, _CHECK_PERIOD):
             self._connections.check_open()
             if check:
                 check()
@@ -246,36 +268,31 @@ class Nodes:
         is_final = 2 * against > count or (sum(votes.values()) >= count and refusals == answers)
         return refusals[0] if refusals and is_final else None
 
-    def _await(
+    async def _send_checked(
         self,
-        send: Callable[[], httpx.Response],
+        send: runtime.Work[httpx.Response],
         node: Node,
-        attempts: dict[str, futures.Future[httpx.Response]],
+        attempts: _Attempts,
         check: Callable[[], None],
     ) -> httpx.Response:
-        """Sends in a thread, because httpx cannot interrupt the wait for a response.
-
-        An attempt that is given up stays in `attempts`, so that each node gets only one at a time.
-        """
+        """Sends in the background, so that the wait can end. A node gets one attempt at a time."""
         check()
-        if (name := node.name) not in attempts or attempts[name].done():
-            attempts[name] = in_thread(send)
-        attempt = attempts[name]
-        while not futures.wait([attempt], _CHECK_PERIOD).done:
-            try:
-                self._connections.check_open()
-                check()
-            except Error:
-                attempt.add_done_callback(_discard)
-                raise
-            if self._current.name != name:
-                attempt.add_done_callback(_discard)
-                raise httpx.ReadError("stopped waiting for this node after another request failed")
-        return attempt.result()
+        name = node.name
+        if name in attempts and attempts[name].is_done:
+            attempts.pop(name).abandon(httpx.Response.aclose)
+        if name not in attempts:
+            attempts[name] = runtime.Job(send)
 
-    def _send(self, http: httpx.Client, request: httpx.Request) -> httpx.Response:
+        while not await attempts[name].wait(_CHECK_PERIOD):
+            self._connections.check_open()
+            check()
+            if self._current.name != name:
+                raise httpx.ReadError("stopped waiting for this node after another request failed")
+        return attempts.pop(name).result()
+
+    async def _send(self, http: httpx.AsyncClient, request: httpx.Request) -> httpx.Response:
         try:
-            response = http.send(request, stream=True)
+            response = await http.send(request, stream=True)
         except (OSError, UnicodeError, RuntimeError) as cause:
             # httpx passes these on: from a transport, for an invalid host name, and after `close`.
             raise httpx.TransportError(repr(cause)) from cause
@@ -285,9 +302,11 @@ class Nodes:
             self._connections.keep(response)
             return response
         try:
-            body = _read_and_hang_up(response) if response.is_server_error else response.read()
+            body = await (
+                _read_and_hang_up(response) if response.is_server_error else response.aread()
+            )
         finally:
-            response.close()
+            await response.aclose()
         if response.is_success:
             return response
         try:
@@ -303,7 +322,18 @@ class Nodes:
         raise error
 
 
-def _read_and_hang_up(response: httpx.Response) -> bytes:
+async def _read(response: httpx.Response, read: Callable[[httpx.Response], T]) -> T:
+    try:
+        if response.num_bytes_downloaded > _LARGE_BODY:
+            return await runtime.offload(functools.partial(read, response))
+        return read(response)
+    except MALFORMED as error:
+        await response.aclose()
+        message = f"the response is truncated, or is not from Octopii: {error!r}"
+        raise httpx.DecodingError(message) from error
+
+
+async def _read_and_hang_up(response: httpx.Response) -> bytes:
     """Reads the body of a node that cannot serve, such as one without a quorum.
 
     Behind a balancer, only a new connection leads to another node. httpx keeps a connection if it
@@ -312,7 +342,7 @@ def _read_and_hang_up(response: httpx.Response) -> bytes:
     length = response.headers.get("content-length", "")
     is_known = length.isdecimal() and "content-encoding" not in response.headers
     body = b""
-    for chunk in response.iter_bytes():
+    async for chunk in response.aiter_bytes():
         body += chunk
         if is_known and len(body) >= int(length):
             break
@@ -327,36 +357,17 @@ def _fail(refusal: Error, may_have_run: bool) -> NoReturn:
     raise refusal
 
 
-def in_thread(work: Callable[[], T]) -> futures.Future[T]:
-    attempt: futures.Future[T] = futures.Future()
-
-    def run() -> None:
-        try:
-            attempt.set_result(work())
-        except Exception as error:
-            attempt.set_exception(error)
-
-    # The threads of an executor would delay the exit of the program.
-    threading.Thread(target=run, name="octopii-request", daemon=True).start()
-    return attempt
-
-
-def _discard(attempt: futures.Future[httpx.Response]) -> None:
-    if attempt.exception() is None:
-        attempt.result().close()
-
-
 def is_stream(response: httpx.Response) -> bool:
     kind: str = response.headers.get("content-type", "")
     return kind.startswith("text/event-stream")
 
 
-def events(response: httpx.Response) -> Generator[tuple[str, Any], None, None]:
+async def events(response: httpx.Response) -> AsyncGenerator[tuple[str, Any], None]:
     """Yields the name and data of each complete event. A comment has an empty name."""
     # `iter_lines` would also split at characters that JSON does not escape, such as U+2028.
     # `httpx-sse` hides comments, which show that the node is alive.
     name, data, line = "", None, bytearray()
-    for chunk in response.iter_bytes():
+    async for chunk in response.aiter_bytes():
         *ends, rest = chunk.split(b"\n")
         for end in ends:
             line += end

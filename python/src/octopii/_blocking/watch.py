@@ -1,43 +1,28 @@
+# python/unasync generates this file from _async/watch.py. Do not edit it.
 """Watches that resume at another node."""
 
 import os
 import time
 from collections.abc import Generator
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, Self
 
 import httpx
 
-from ._connections import interrupt
-from ._errors import Error, Unavailable, error_of
-from ._nodes import MALFORMED, Nodes, Repeat, events, is_stream
-from ._values import decode
+from .._answers import Change, change_of
+from .._errors import Error, Unavailable, error_of
+from . import runtime
+from .connections import Lane
+from .nodes import MALFORMED, Nodes, Repeat, events, is_stream
 
 _COMMENT_PERIOD = 5.0
 """Time after which a node sends a comment instead of a change, in seconds."""
-
-
-@dataclass(frozen=True)
-class Event:
-    """The new value of a key, or `None` if the key was removed."""
-
-    key: bytes
-    value: bytes | None
-
-
-@dataclass(frozen=True)
-class Change:
-    """All changes of the watched keys at one revision."""
-
-    revision: int
-    events: list[Event]
 
 
 class Watch:
     """An endless iterator of changes: in order, without gaps or repetitions.
 
     After `Unavailable`, you can keep reading. After `Compacted`, you cannot. After a fork, parent
-    and child each continue from the same position.
+    and child each continue from the same position. Cancelling a task that reads it loses no change.
     """
 
     def __init__(self, nodes: Nodes, keys: dict[str, bytes], start: int | None) -> None:
@@ -45,11 +30,9 @@ class Watch:
         self._is_closed = False
         self._process = os.getpid()
         self._response: httpx.Response | None = None
-        self._events: Generator[tuple[str, Any], None, None] | None = None
-        # The event `ready` fixes the start, so the watch sees each write that follows this call.
-        self._receive("ready")
+        self._events: Generator[tuple[str, Any], None] | None = None
 
-    def __iter__(self) -> "Watch":
+    def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Change:
@@ -59,12 +42,15 @@ class Watch:
         return change
 
     def close(self) -> None:
-        """Stops the watch, even if another thread is iterating over it."""
+        """Stops the watch, even if another thread or task is iterating over it."""
         self._is_closed = True
         if (response := self._response) and self._process == os.getpid():
-            interrupt(response)
+            runtime.interrupt(response)
 
-    def __enter__(self) -> "Watch":
+    def __enter__(self) -> Self:
+        # The event `ready` fixes the start, so the watch sees each write that follows.
+        if self._response is None:
+            self._receive("ready")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -91,7 +77,7 @@ class Watch:
                 failing_since = failing_since or time.monotonic()
                 if time.monotonic() - failing_since > self._nodes.timeout:
                     raise Unavailable(f"the watch keeps being interrupted on every node: {data}")
-                time.sleep(0.05)
+                runtime.sleep(0.05)
             elif name != "ready":
                 failing_since = None
         self.close()
@@ -105,6 +91,7 @@ class Watch:
                 "watch",
                 Repeat.FREELY,
                 _stream_of,
+                lane=Lane.WAITS,
                 query={**self._keys, "from": self._start},
                 wait=_COMMENT_PERIOD,
                 check=self._check_open,
@@ -115,12 +102,16 @@ class Watch:
             name, data = next(self._events)
             if name == "error":
                 return name, error_of(data)
-            change = _change_of(data) if name == "change" else None
+            change = change_of(data) if name == "change" else None
             if name in ("ready", "change", "") and data:
                 self._start = int(data["revision"]) + 1
             return name, change
         except (httpx.RequestError, httpx.StreamError, StopIteration, *MALFORMED) as error:
             return "error", Unavailable(repr(error))
+        except BaseException:
+            # A cancellation has ended the stream, but the node has not failed.
+            self._events = None
+            raise
 
     def _check_open(self) -> None:
         if self._is_closed:
@@ -132,11 +123,3 @@ def _stream_of(response: httpx.Response) -> httpx.Response:
     if not is_stream(response):
         raise ValueError("the response is not an event stream")
     return response
-
-
-def _change_of(change: Any) -> Change:
-    changed = [
-        Event(decode(event["key"]), None if event["value"] is None else decode(event["value"]))
-        for event in change["events"]
-    ]
-    return Change(int(change["revision"]), changed)

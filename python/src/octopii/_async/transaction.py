@@ -1,12 +1,12 @@
 """Transactions."""
 
 import json
-from dataclasses import dataclass
-from typing import Any
+from typing import Self
 
-from ._lease import lease_id
-from ._nodes import Nodes, Repeat
-from ._values import Data, Entry, encode, entry_of, to_bytes
+from .._answers import Committed, committed_of
+from .._values import Data, encode, to_bytes
+from .lease import lease_id
+from .nodes import AsyncNodes, Repeat
 
 
 def prefix_to_delete(prefix: Data) -> bytes:
@@ -16,75 +16,55 @@ def prefix_to_delete(prefix: Data) -> bytes:
     return found
 
 
-@dataclass(frozen=True)
-class Committed:
-    """Result of a transaction."""
-
-    revision: int
-    succeeded: bool
-    """Whether all conditions have held."""
-    deleted: int
-    entries: list[Entry | None]
-    """The result of each `get` that has run."""
-
-    def __bool__(self) -> bool:
-        return self.succeeded
-
-
-class Transaction:
+class AsyncTransaction:
     """Conditions and operations that the store applies at one revision."""
 
-    def __init__(self, nodes: Nodes) -> None:
+    def __init__(self, nodes: AsyncNodes) -> None:
         self._nodes = nodes
         self._parts: dict[str, list[object]] = {"when": [], "then": [], "otherwise": []}
         self._branch = "then"
 
-    def when_revision(self, key: Data, revision: int) -> "Transaction":
+    def when_revision(self, key: Data, revision: int) -> Self:
         """Requires the revision of the key's last change. 0 requires that the key is absent."""
         return self._add("when", {"key": encode(key), "revision": str(revision)})
 
-    def when_value(self, key: Data, value: Data) -> "Transaction":
+    def when_value(self, key: Data, value: Data) -> Self:
         """Requires the value of the key."""
         return self._add("when", {"key": encode(key), "value": encode(value)})
 
-    def put(self, key: Data, value: Data, *, lease: int | None = None) -> "Transaction":
+    def put(self, key: Data, value: Data, *, lease: int | None = None) -> Self:
         """Sets a key. With the id of a lease, the key expires with that lease."""
         leased = {} if lease is None else {"lease": str(lease_id(lease))}
         put = {"key": encode(key), "value": encode(value), **leased}
         return self._add(self._branch, {"put": put})
 
-    def delete(self, key: Data) -> "Transaction":
+    def delete(self, key: Data) -> Self:
         """Removes a key."""
         return self._add(self._branch, {"delete": {"key": encode(key)}})
 
-    def delete_prefix(self, prefix: Data) -> "Transaction":
+    def delete_prefix(self, prefix: Data) -> Self:
         """Removes all keys with a prefix, which must not be empty."""
         encoded = encode(prefix_to_delete(prefix))
         return self._add(self._branch, {"delete_prefix": {"prefix": encoded}})
 
-    def delete_all(self) -> "Transaction":
+    def delete_all(self) -> Self:
         """Removes every key of the store."""
         return self._add(self._branch, {"delete_all": {}})
 
-    def get(self, key: Data) -> "Transaction":
+    def get(self, key: Data) -> Self:
         """Reads a key into `Committed.entries`."""
         return self._add(self._branch, {"get": {"key": encode(key)}})
 
-    def otherwise(self) -> "Transaction":
+    def otherwise(self) -> Self:
         """Begins the operations that run if a condition does not hold."""
         self._branch = "otherwise"
         return self
 
-    def commit(self) -> Committed:
+    async def commit(self) -> Committed:
         """Applies the transaction exactly once. A condition that does not hold is not an error."""
         body = json.dumps(self._parts).encode()
-        return self._nodes.ask("POST", "txn", Repeat.WITH_KEY, _committed_of, body=body)
+        return await self._nodes.ask("POST", "txn", Repeat.WITH_KEY, committed_of, body=body)
 
-    def _add(self, part: str, item: object) -> "Transaction":
+    def _add(self, part: str, item: object) -> Self:
         self._parts[part].append(item)
         return self
-
-
-def _committed_of(done: Any) -> Committed:
-    entries = [entry_of(entry) if entry else None for entry in done["entries"]]
-    return Committed(int(done["revision"]), done["succeeded"], done["deleted"], entries)

@@ -1,31 +1,20 @@
+# python/unasync generates this file from _async/store.py. Do not edit it.
 """The key-value store."""
 
-import threading
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
 from typing import Any
 
-from ._errors import Error, NotFound
-from ._lease import Lease, lease_id, leased
-from ._lock import Lock, locked
-from ._nodes import Nodes, Repeat
-from ._transaction import Transaction, prefix_to_delete
-from ._values import Data, Entry, entry_of, segment, to_bytes
-from ._watch import Watch
-
-
-@dataclass(frozen=True)
-class Listing:
-    """Entries in the order of their keys, at one revision."""
-
-    revision: int
-    entries: list[Entry]
-    more: bool
-    """Whether `limit` has cut the list short."""
-
-    def __iter__(self) -> Iterator[Entry]:
-        return iter(self.entries)
+from .._answers import Holder, Listing, listing_of
+from .._errors import Error, NotFound
+from .._values import Data, Entry, entry_of, segment, to_bytes
+from . import runtime
+from .lease import Lease, lease_id, leased
+from .lock import Lock, key_of, locked
+from .nodes import Nodes, Repeat
+from .observe import observe_holder, observe_values
+from .transaction import Transaction, prefix_to_delete
+from .watch import Watch
 
 
 class Store:
@@ -55,7 +44,7 @@ class Store:
         """Reads the keys with a prefix into memory: at most `limit`, starting after `after`."""
         behind = None if after is None else to_bytes(after)
         query = {"prefix": to_bytes(prefix), "after": behind, "limit": limit}
-        return self._nodes.ask("GET", "kv", Repeat.FREELY, _listing_of, query=query)
+        return self._nodes.ask("GET", "kv", Repeat.FREELY, listing_of, query=query)
 
     def put(
         self, key: Data, value: Data, *, lease: int | None = None, if_revision: int | None = None
@@ -100,18 +89,30 @@ class Store:
         return Transaction(self._nodes)
 
     def watch(self, prefix: Data = "", *, start: int | None = None) -> Watch:
-        """Follows the keys with a prefix from now on, or from the revision `start`."""
-        return Watch(self._nodes, {"prefix": to_bytes(prefix)}, start)
+        """Follows the keys with a prefix from now on, or from the revision `start`.
+
+        With an `AsyncClient`, the watch begins with `async with`, or with its first iteration.
+        """
+        return runtime.eagerly(Watch(self._nodes, {"prefix": to_bytes(prefix)}, start))
 
     def watch_key(self, key: Data, *, start: int | None = None) -> Watch:
         """Like `watch`, for one key."""
-        return Watch(self._nodes, {"key": to_bytes(key)}, start)
+        return runtime.eagerly(Watch(self._nodes, {"key": to_bytes(key)}, start))
+
+    def observe(self, prefix: Data = "") -> Generator[dict[bytes, bytes], None]:
+        """Yields all keys with a prefix and their values: at once, and after each change.
+
+        Raises `Unavailable` if the cluster does not answer at first. Afterwards, it waits through
+        outages, and can skip the states in between.
+        """
+        return observe_values(self._nodes, to_bytes(prefix))
 
     def lease(self, ttl: float = 10) -> AbstractContextManager[Lease]:
         """Keeps a lease during a `with` block. It expires `ttl` seconds after this process dies.
 
-        A background thread renews the lease, which is lost if no renewal succeeds within `ttl`.
-        Leaving the block raises `LeaseLost` if the lease was lost in the meantime.
+        The lease is renewed in the background, and is lost if no renewal succeeds within `ttl`.
+        Leaving the block then raises `LeaseLost`. An `AsyncClient` cancels the block just before.
+        During an outage, leaving takes at most 3 s.
         """
         return leased(self._nodes, ttl)
 
@@ -119,22 +120,31 @@ class Store:
         self,
         name: str,
         *,
+        value: Data = b"",
         ttl: float = 10,
         wait: float | None = None,
-        cancel: threading.Event | None = None,
+        cancel: runtime.Event | None = None,
     ) -> AbstractContextManager[Lock]:
-        """Holds a lock during a `with` block, with a lease of its own. It is not reentrant.
+        """Holds a lock during a `with` block, with a `lease` of its own. It is not reentrant.
+
+        Others see `value`, which has at most 4 KiB, with `holder` and `observe_holder`.
 
         Raises `LockHeld` after `wait` seconds. By default, it raises `Unavailable` if the cluster
-        does not answer at first, and otherwise waits without a limit, also through outages. Setting
-        `cancel` stops the wait with an `Error` that has the code `cancelled`. Closing the client
-        does the same. The event has no effect once the block has begun.
+        does not answer at first, and otherwise waits without a limit, also through outages. With
+        `wait=math.inf`, it waits in both cases. Setting `cancel` stops the wait with an `Error`
+        that has the code `cancelled`. Closing the client does the same. The event has no effect
+        once the block has begun. During an outage, leaving takes at most 4 s.
         """
-        return locked(self._nodes, name, ttl, wait, cancel or threading.Event())
+        return locked(self._nodes, name, value, ttl, wait, cancel or runtime.Event())
 
+    def holder(self, name: str) -> Holder | None:
+        """Returns the holder of a lock, or `None` if the lock is free."""
+        entry = self.entry(key_of(name))
+        return Holder(entry.value, entry.modified) if entry else None
 
-def _listing_of(found: Any) -> Listing:
-    return Listing(int(found["revision"]), [*map(entry_of, found["entries"])], found["more"])
+    def observe_holder(self, name: str) -> Generator[Holder | None, None]:
+        """Like `observe`, for the `holder` of a lock. It does not join the lock's queue."""
+        return observe_holder(self._nodes, key_of(name))
 
 
 def _revision_of(done: Any) -> int:

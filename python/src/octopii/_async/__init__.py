@@ -1,0 +1,1 @@
+"""`AsyncClient`. `python/unasync` generates `Client` from these modules, except for `runtime`."""

@@ -1,0 +1,1 @@
+"""`Client`. `python/unasync` generates these modules from `_async`, except for `runtime`."""

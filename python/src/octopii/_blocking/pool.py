@@ -1,0 +1,85 @@
+# python/unasync generates this file from _async/pool.py. Do not edit it.
+"""Connections that cost the same per request, however many there are.
+
+The pool of httpx examines every connection twice for each request, and gives one idle connection to
+all waiting requests. So each concurrent request gets a pool of its own here.
+"""
+
+import ssl
+from collections.abc import Iterator
+
+import httpx
+
+_MAX_IDLE = 256
+
+_ONE_CONNECTION = httpx.Limits(max_connections=None, max_keepalive_connections=1)
+
+
+class Pool(httpx.BaseTransport):
+    def __init__(self, tls: ssl.SSLContext) -> None:
+        self._tls = tls
+        self._open: set[httpx.HTTPTransport] = set()
+        self._idle = [self._create()]
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        try:
+            connection = self._idle.pop()
+        except IndexError:
+            connection = self._create()
+
+        try:
+            response = connection.handle_request(request)
+        except BaseException:
+            self.release(connection, is_reusable=False)
+            raise
+        assert isinstance(response.stream, httpx.SyncByteStream)
+        response.stream = _Body(response.stream, self, connection)
+        return response
+
+    def release(self, connection: httpx.HTTPTransport, *, is_reusable: bool) -> None:
+        if is_reusable and len(self._idle) < _MAX_IDLE:
+            self._idle.append(connection)
+        else:
+            self._open.discard(connection)
+            connection.close()
+
+    def close(self) -> None:
+        for connection in self._open.copy():
+            connection.close()
+
+    def _create(self) -> httpx.HTTPTransport:
+        connection = httpx.HTTPTransport(verify=self._tls, limits=_ONE_CONNECTION)
+        self._open.add(connection)
+        return connection
+
+
+class _Body(httpx.SyncByteStream):
+    """The body of a response. Its end frees the connection."""
+
+    def __init__(
+        self, body: httpx.SyncByteStream, pool: Pool, connection: httpx.HTTPTransport
+    ) -> None:
+        self._body, self._pool = body, pool
+        # A list, because two threads can close a stream, and only one gets the item.
+        self._connection = [connection]
+        self._is_complete = False
+
+    def __iter__(self) -> Iterator[bytes]:
+        try:
+            yield from self._body
+            self._is_complete = True
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        try:
+            connection = self._connection.pop()
+        except IndexError:
+            return
+
+        is_reusable = False
+        try:
+            self._body.close()
+            is_reusable = self._is_complete
+        finally:
+            self._pool.release(connection, is_reusable=is_reusable)
