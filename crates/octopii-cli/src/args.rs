@@ -36,7 +36,10 @@ pub(crate) use self::habits::with_suggestion;
 pub(crate) use self::http::HttpTokenCommand;
 pub(crate) use self::node::{DEFAULT_PORT, DemoArgs, NodeArgs, Sabotage, UpArgs};
 pub(crate) use self::patterns::PatternArg;
-pub(crate) use self::release::{ReleaseCommand, ReleaseFollow, ReleasePut, SwitchArgs, WaitArgs};
+pub(crate) use self::release::{
+    ReleaseCommand, ReleaseFollow, ReleasePlace, ReleasePut, ReleaseStatus, ReleaseUndo,
+    SwitchArgs, WaitArgs,
+};
 pub(crate) use self::ssh::SshArgs;
 pub(crate) use self::transfer::{Ack, RecvArgs, SendArgs, TicketArgs, TransferArgs};
 pub(crate) use self::usage::{exit_with_usage_error, parse_or_exit};
@@ -76,6 +79,7 @@ pub(crate) enum Command {
     /// Serve directories to `octopii get` without ssh, until Ctrl-C
     Share(ShareArgs),
     /// Publish versions of a directory, deploy them to machines, and roll back
+    #[command(mut_arg("transport", ssh::also_accept_ssh))]
     Release(Targeted<ReleaseCommand>),
     /// Read and write the replicated key-value store
     Kv(Targeted<KvCommand>),
@@ -157,6 +161,9 @@ impl Command {
 
     /// Returns whether the command asks the nodes that `octopii up` starts.
     pub(crate) fn asks_local_nodes(&self) -> bool {
+        if matches!(self, Self::Release(release) if release.command.names_hosts()) {
+            return false;
+        }
         let (Self::Kv(Targeted { target, .. })
         | Self::Release(Targeted { target, .. })
         | Self::Cluster(Targeted { target, .. })) = self
@@ -222,7 +229,7 @@ pub(crate) struct ClusterTargetArgs {
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY", global = true)]
     pub(crate) identity: Option<PathBuf>,
     #[command(flatten)]
-    dial: TransportArgs,
+    pub(crate) dial: TransportArgs,
 }
 
 /// The value of one option with a list of addresses.

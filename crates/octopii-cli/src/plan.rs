@@ -13,6 +13,7 @@ pub(crate) mod mistakes;
 mod patterns;
 mod pull;
 mod push;
+pub(crate) mod release;
 #[cfg(test)]
 mod tests;
 pub(crate) mod to_all;

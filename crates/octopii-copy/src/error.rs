@@ -12,6 +12,21 @@ pub enum JobError {
     Source(Status),
     /// A switch has failed, and the hosts were to roll back.
     Rollout(FailedRollout),
+    /// A switch has failed, and the later batches have not begun.
+    Halted(HaltedRollout),
+}
+
+/// The state of the hosts after a rollout has halted.
+#[derive(Debug)]
+pub struct HaltedRollout {
+    /// Number of hosts whose switch has failed.
+    pub failed: usize,
+    /// Number of hosts whose turn has not come.
+    pub waiting: usize,
+    /// All hosts.
+    pub hosts: Vec<String>,
+    /// The short digest of the previous version, if all hosts have the same one.
+    pub undo_to: Option<String>,
 }
 
 /// The state of the hosts after a rollback.
@@ -35,6 +50,9 @@ impl JobError {
             Self::Source(status) => status.into(),
             Self::Rollout(FailedRollout { failed, hosts, .. }) => {
                 Error::failed(format!("{failed} of {hosts} hosts failed"))
+            }
+            Self::Halted(HaltedRollout { failed, hosts, .. }) => {
+                Error::failed(format!("{failed} of {} hosts failed", hosts.len()))
             }
         }
     }

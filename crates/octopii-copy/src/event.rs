@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use octopii_files::internal::direct::HostVersion;
 use octopii_ssh::internal::Error;
 use octopii_transfer::Progress;
 use serde::{Deserialize, Serialize};
@@ -123,9 +124,12 @@ pub enum TransferKind {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum ReleaseEvent {
-    /// The `version`, with this number of `files` and `bytes`, is current. Unless the host
-    /// `has_switched` now, it was current before.
-    Current { version: u64, has_switched: bool, files: u64, bytes: u64, sent_bytes: u64 },
+    /// The `target` is current. Unless the host `has_switched` now, it was current before.
+    Current { target: HostVersion, has_switched: bool, sent_bytes: u64 },
+    /// This version was current before, and the host has run its command again.
+    Repeated(HostVersion),
+    /// The `target` of an undo is current. Unless the host `has_switched` now, it has run nothing.
+    Undone { target: HostVersion, has_switched: bool },
     /// The upload, the switch or the rollback has failed for this reason.
     Failed(String),
     /// The turn of the host has not come. An earlier command can have switched it.

@@ -1,6 +1,6 @@
 //! Items for `octopii-cli`. They can change with every version.
 
-pub use crate::error::{FailedRollout, JobError};
+pub use crate::error::{FailedRollout, HaltedRollout, JobError};
 pub use crate::event::{
     EntryAction, EntryChange, Event, Events, ReleaseEvent, TransferEvent, TransferKind,
 };
@@ -14,6 +14,8 @@ pub use crate::peer::{Peer, Peers};
 pub use crate::plan::{
     CopyPlan, Item, ItemKind, Landing, Mode, ReleaseOptions, Reporting, StreamSource,
 };
+pub use crate::release::target::{VersionName, short_digest};
+pub use crate::release::undo::{FleetStatus, HostStatus};
 pub use crate::source_host::message::{HostEvent, SendRequest, SourceHostReport};
 pub use crate::source_host::{ReportSink, answer_questions, run_request};
 pub use crate::sources::local::{find_all, inspect, local_entries, serve_sources};

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 /// The sources of a job, and what happens with them.
 pub struct CopyPlan {
-    /// At least one item. A watch and a release have exactly one.
+    /// At least one item. A watch and a release have exactly one. Only the status and the undo of
+    /// a release have none.
     pub items: Vec<Item>,
     /// The options that all items share.
     pub options: TransferPlan,
@@ -42,13 +43,17 @@ pub struct Reporting {
     pub differences: bool,
 }
 
-/// The options of `send --release` that the sender acts on.
-#[derive(Clone, Copy)]
+/// The options of `send --release` and `release undo` that the command acts on.
+#[derive(Clone, Copy, Default)]
 pub struct ReleaseOptions {
     /// How many hosts switch at a time. All do by default.
     pub batch: Option<Batch>,
     /// Whether a failed switch rolls the hosts back.
     pub undoes_on_failure: bool,
+    /// With `--force`: a random number, by which a host recognizes a repeated order.
+    pub forced_run: Option<u64>,
+    /// Whether the user has given a command to run after a switch.
+    pub has_hook: bool,
     /// Time limit for the user's command after a switch.
     pub hook_timeout: Duration,
 }

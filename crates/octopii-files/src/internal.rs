@@ -57,5 +57,8 @@ pub mod releases {
 pub mod direct {
     //! Releases without a cluster, for `octopii send --release`.
 
-    pub use crate::release::direct::{History, RollbackTarget, Sender, finish_switch, serve};
+    pub use crate::release::direct::client::HostClient;
+    pub use crate::release::direct::host::{finish_switch, serve};
+    pub use crate::release::direct::protocol::{HostState, HostVersion, SwitchKind, SwitchOrder};
+    pub use crate::release::direct::sender::Sender;
 }

@@ -5,12 +5,14 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, Subcommand, value_parser};
 use octopii::release::Batch;
+use octopii_copy::internal::VersionName;
+use octopii_ssh::internal::HostPath;
 
-use super::LinkPolicyArgs;
-use super::parse;
 use super::patterns::PatternArgs;
+use super::{LinkPolicyArgs, SshArgs, parse};
 
 const HOOKS_HELP: &str = "\
 The --check and --exec commands run in `sh`, in the directory of the version.
@@ -20,6 +22,26 @@ They get these environment variables:
 
 fn name(text: &str) -> Result<String, String> {
     octopii::internal::check_name(text).map(|()| text.to_owned())
+}
+
+/// Heading in the help.
+const HOSTS: &str = "With ssh destinations";
+
+/// Where a release is.
+#[derive(Debug, Clone)]
+pub(crate) enum ReleasePlace {
+    /// In the cluster, under this name.
+    Cluster(String),
+    /// In a directory of `send --release`.
+    Host(HostPath),
+}
+
+/// No name contains a colon, so the two forms cannot be confused.
+fn place(typed: OsString) -> Result<ReleasePlace, String> {
+    match HostPath::parse(&typed)? {
+        Some(host) => Ok(ReleasePlace::Host(host)),
+        None => name(&typed.to_string_lossy()).map(ReleasePlace::Cluster),
+    }
 }
 
 /// A limit for the versions of a follower, or none.
@@ -61,31 +83,15 @@ pub(crate) enum ReleaseCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Roll a release back to its previous version. Running `undo` again reverses the rollback.
-    /// During a rollout (see `put --batch`), `undo` instead cancels the rollout, and rolls back the
-    /// machines that have already switched
-    Undo {
-        /// Name of the release, such as `site`
-        #[arg(value_parser = name)]
-        name: String,
-        /// If a `release follow` process is still running its --exec command for an earlier
-        /// deployment, kill the --exec command instead of waiting for it
-        #[arg(long)]
-        interrupt: bool,
-        /// Roll back only N followers (`release follow` processes) at a time. N is a number or a
-        /// percentage, such as `25%` [default: all at once]
-        #[arg(long, value_name = "N", value_parser = parse::batch)]
-        batch: Option<Batch>,
-        #[command(flatten)]
-        wait: WaitArgs,
-    },
+    /// Roll a release back to its previous version, in a cluster or on the hosts of `send
+    /// --release`. In a cluster, running `undo` again reverses the rollback. On hosts, that needs
+    /// --to. During a rollout (see `put --batch`), `undo` instead cancels the rollout, and rolls
+    /// back the machines that have already switched
+    Undo(ReleaseUndo),
     /// Show the versions of a release, and which cluster members store them. For each follower (a
-    /// `release follow` process), show which version it has deployed, or why it has failed
-    Status {
-        /// Name of the release, such as `site`
-        #[arg(value_parser = name)]
-        name: String,
-    },
+    /// `release follow` process), show which version it has deployed, or why it has failed. For the
+    /// hosts of `send --release`, show the versions that each host keeps, and where `undo` would go
+    Status(ReleaseStatus),
     /// List the releases with their current versions
     List,
     /// Copy a version into a new or empty directory
@@ -121,6 +127,59 @@ pub(crate) enum ReleaseCommand {
         /// Version to check [default: all]
         version: Option<u64>,
     },
+}
+
+impl ReleaseCommand {
+    /// Returns whether the command is for ssh hosts, and not for a cluster.
+    pub(crate) fn names_hosts(&self) -> bool {
+        let (Self::Undo(ReleaseUndo { places, .. }) | Self::Status(ReleaseStatus { places, .. })) =
+            self
+        else {
+            return false;
+        };
+        places.iter().any(|place| matches!(place, ReleasePlace::Host(_)))
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ReleaseUndo {
+    /// Name of the release in a cluster, such as `site`, or the destinations of `send --release`,
+    /// such as `web1:/srv/site web2:/srv/site`
+    #[arg(required = true, value_name = "NAME | HOST:DIR", value_parser = OsStringValueParser::new().try_map(place))]
+    pub(crate) places: Vec<ReleasePlace>,
+    /// If a `release follow` process is still running its --exec command for an earlier
+    /// deployment, kill the --exec command instead of waiting for it
+    #[arg(long)]
+    pub(crate) interrupt: bool,
+    /// Roll back only N followers (`release follow` processes) or hosts at a time. N is a number or
+    /// a percentage, such as `25%` [default: all at once]
+    #[arg(long, value_name = "N", value_parser = parse::batch)]
+    pub(crate) batch: Option<Batch>,
+    #[command(flatten)]
+    pub(crate) wait: WaitArgs,
+    /// Switch to this version instead of the previous one. Give its number, or the digest that
+    /// `release status` shows. Numbers can differ between hosts, but digests cannot
+    #[arg(long, value_name = "VERSION", help_heading = HOSTS)]
+    pub(crate) to: Option<VersionName>,
+    /// Command to run on each host after the host has switched, in the directory of the version.
+    /// Required if the host was deployed with --exec-after. To run nothing there, pass `true`
+    #[arg(long, value_name = "COMMAND", help_heading = HOSTS)]
+    pub(crate) exec_after: Option<OsString>,
+    /// Time limit for the --exec-after command
+    #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "5m", help_heading = HOSTS)]
+    pub(crate) hook_timeout: Duration,
+    #[command(flatten)]
+    pub(crate) ssh: SshArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ReleaseStatus {
+    /// Name of the release in a cluster, such as `site`, or the destinations of `send --release`,
+    /// such as `web1:/srv/site web2:/srv/site`
+    #[arg(required = true, value_name = "NAME | HOST:DIR", value_parser = OsStringValueParser::new().try_map(place))]
+    pub(crate) places: Vec<ReleasePlace>,
+    #[command(flatten)]
+    pub(crate) ssh: SshArgs,
 }
 
 #[derive(Debug, Args)]

@@ -2,8 +2,8 @@
 
 use std::ffi::OsString;
 
-use clap::Args;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use clap::{Arg, Args};
 use octopii_ssh::internal::{Transport, parse_data_port};
 
 use super::LinkPolicyArgs;
@@ -43,4 +43,13 @@ pub(crate) struct SshArgs {
 /// Returns the parser for the values of `--transport` that a command supports.
 pub(super) fn transport_among(words: &'static [&str]) -> impl TypedValueParser<Value = Transport> {
     PossibleValuesParser::new(words).try_map(|word| word.parse())
+}
+
+/// Lets the `--transport` of a parent command accept the value that only its subcommands for hosts
+/// can use. The parent reads the variable too.
+pub(super) fn also_accept_ssh(transport: Arg) -> Arg {
+    let words =
+        ["auto", "udp", "tcp", "ssh"].map(|word| PossibleValue::new(word).hide(word == "ssh"));
+    transport
+        .value_parser(PossibleValuesParser::new(words).try_map(|word| word.parse::<Transport>()))
 }

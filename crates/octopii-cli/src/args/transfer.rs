@@ -49,7 +49,8 @@ pub(crate) struct SendArgs {
     #[arg(long = "as", value_name = "NAME", value_parser = parse::name, conflicts_with_all = ["stdin", "exec"])]
     pub(crate) name: Option<String>,
     /// Allow --delete even if the source directory is empty, so that everything in the
-    /// destination's copy is deleted
+    /// destination's copy is deleted. With --release: run --exec-after even on hosts where this
+    /// content is current already
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) force: bool,
     /// Send to all members of a cluster. Select the cluster with --node

@@ -1,5 +1,6 @@
 //! `octopii release`.
 
+mod hosts;
 mod status;
 
 use std::cell::Cell;
@@ -16,7 +17,9 @@ use octopii_ssh::internal::{StopSignal, listen};
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
 
-use crate::args::{ReleaseCommand, ReleaseFollow, ReleasePut, SwitchArgs, Targeted, WaitArgs};
+use crate::args::{
+    ReleaseCommand, ReleaseFollow, ReleasePut, ReleaseUndo, SwitchArgs, Targeted, WaitArgs,
+};
 use crate::context::{self, CommandContext};
 use crate::exit::{Failure, FailureKind};
 use crate::identity;
@@ -24,12 +27,30 @@ use crate::output::log::ADVICE;
 use crate::output::progress::ProgressBars;
 use crate::output::{Output, WithFileName, bytes, counted};
 use crate::plan::excluded_inside;
+use crate::plan::release::{check_cluster_options, release_name};
 use crate::process::hook::Hook;
 
 pub(crate) async fn run(
     cx: &mut CommandContext,
     args: Targeted<ReleaseCommand>,
 ) -> Result<(), Failure> {
+    let timeout = args.target.timeout;
+    match &args.command {
+        ReleaseCommand::Status(status) if args.command.names_hosts() => {
+            Box::pin(hosts::status(cx, status, timeout)).await
+        }
+        ReleaseCommand::Undo(undo) if args.command.names_hosts() => {
+            Box::pin(hosts::undo(cx, undo, timeout)).await
+        }
+        _ => run_in_cluster(cx, args).await,
+    }
+}
+
+async fn run_in_cluster(
+    cx: &mut CommandContext,
+    args: Targeted<ReleaseCommand>,
+) -> Result<(), Failure> {
+    check_cluster_options(&args)?;
     let client = args.target.client(cx)?;
     let output = cx.output;
     let releases = context::releases(&client, cx.links);
@@ -131,13 +152,15 @@ async fn execute(
             warn_of_followers(&releases, &name, &switch).await;
             self::wait(&releases, output, &name, version, wait, is_waiting).await?;
         }
-        ReleaseCommand::Undo { name, interrupt, batch, wait } => {
+        ReleaseCommand::Undo(ReleaseUndo { places, interrupt, batch, wait, .. }) => {
+            let name = release_name(&places)?;
             let switch = SwitchArgs { batch, undo_on_failure: false, interrupt };
-            let version = undo(&releases, output, &name, options(&switch, wait)).await?;
-            self::wait(&releases, output, &name, version, wait, is_waiting).await?;
+            let version = undo(&releases, output, name, options(&switch, wait)).await?;
+            self::wait(&releases, output, name, version, wait, is_waiting).await?;
         }
-        ReleaseCommand::Status { name } => {
-            status::show(output, &releases.status(&name).await.map_err(failure)?);
+        ReleaseCommand::Status(args) => {
+            let name = release_name(&args.places)?;
+            status::show(output, &releases.status(name).await.map_err(failure)?);
         }
         ReleaseCommand::List => {
             releases.list().await.map_err(failure)?.iter().for_each(|it| status::list(output, it));

@@ -38,6 +38,7 @@ pub(crate) async fn run(cx: &mut CommandContext, mut plan: SendPlan) -> Result<(
         }
         _ => job.send(delivery.peers(), &mut stop).await.map_err(|error| match error {
             JobError::Rollout(rollout) => release::describe(&rollout),
+            JobError::Halted(rollout) => release::describe_halt(&rollout),
             other => other.into_error(),
         }),
     };

@@ -96,6 +96,8 @@ impl SendPlan {
             Mode::Release(ReleaseOptions {
                 batch: args.batch,
                 undoes_on_failure: args.undo_on_failure,
+                forced_run: args.force.then(rand::random),
+                has_hook: args.exec_after.is_some(),
                 hook_timeout: args.hook_timeout,
             })
         } else if args.transfer.watch {

@@ -1,4 +1,5 @@
-//! The second half of `octopii send --release`: the switch in batches, and the rollback.
+//! The second half of `octopii send --release` and of `release undo` over ssh: the switch in
+//! batches, and the rollback after a failure.
 //!
 //! Each host follows its own steps, and waits only for the [`RolloutProgress`] of the others. A
 //! silent host holds up the next batch, because it may be broken. It never holds up a rollback.
@@ -8,19 +9,18 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use octopii_files::internal::direct::Sender;
+use octopii_files::internal::direct::{HostClient, HostVersion, SwitchKind, SwitchOrder};
 use octopii_rpc::{Code, Status};
 use octopii_ssh::internal::{Error, ErrorKind, MustFinish, StopSignal};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::PreparedHost;
-use crate::error::{FailedRollout, JobError};
+use super::host::PreparedHost;
+use super::target::short_digest;
+use crate::error::{FailedRollout, HaltedRollout, JobError};
 use crate::event::{Event, ReleaseEvent};
 use crate::job::CopyJob;
 use crate::plan::ReleaseOptions;
-
-const DURING_SWITCH: &str = "stopped during the switch; repeat the command to complete the switch";
 
 const OVERDUE: &str = "has not answered within --hook-timeout plus --timeout, so it is unknown \
     which version of the release it is on";
@@ -33,8 +33,9 @@ const GRACE: Duration = Duration::from_secs(60);
 
 pub(super) struct HostRollout<'a> {
     job: CopyJob<'a>,
-    sender: &'a Sender,
+    client: HostClient,
     hosts: &'a [PreparedHost],
+    kind: SwitchKind,
     options: ReleaseOptions,
     /// Maximum number of consecutive logins to a lost host.
     retries: u32,
@@ -80,8 +81,8 @@ struct SwitchingHost<'a> {
 impl<'a> HostRollout<'a> {
     pub(super) fn new(
         job: CopyJob<'a>,
-        sender: &'a Sender,
         hosts: &'a [PreparedHost],
+        kind: SwitchKind,
         options: ReleaseOptions,
     ) -> Self {
         let all = hosts.len();
@@ -93,7 +94,8 @@ impl<'a> HostRollout<'a> {
         };
         let progress = watch::Sender::new(progress);
         let retries = job.plan.options.retries();
-        Self { job, sender, hosts, options, retries, batch_size, progress }
+        let client = HostClient::new(job.node, &job.plan.options);
+        Self { job, client, hosts, kind, options, retries, batch_size, progress }
     }
 
     pub(super) async fn run(&self, stop: &mut StopSignal) -> Result<(), JobError> {
@@ -122,7 +124,7 @@ impl<'a> HostRollout<'a> {
             return self.conclude(&outcomes.borrow());
         }
         if !self.is_rolling_back() {
-            return Err(Error::new(ErrorKind::Stopped, DURING_SWITCH).into());
+            return Err(self.stopped().into());
         }
         let rollout = self.describe_rollback(&outcomes.borrow());
         Err(JobError::Rollout(FailedRollout { is_stopped: true, ..rollout }))
@@ -166,7 +168,7 @@ impl<'a> HostRollout<'a> {
     async fn switch(&self, target: &SwitchingHost<'_>) -> bool {
         let host = target.host;
         let call = async || {
-            let switching = self.sender.switch(host.addr, host.version);
+            let switching = self.client.switch(host.addr, self.order(host.target, self.kind));
             let is_urgent = false;
             self.while_restarting(host, is_urgent, switching).await
         };
@@ -208,7 +210,8 @@ impl<'a> HostRollout<'a> {
             while !is_broken && !self.has_room(&self.progress.borrow()) {
                 self.until(|now| self.has_room(now)).await;
             }
-            self.while_restarting(host, is_broken, self.sender.go_back(host.addr, way)).await
+            let switching = self.client.switch(host.addr, self.order(way, SwitchKind::Rollback));
+            self.while_restarting(host, is_broken, switching).await
         };
         let mut result = self.call_within_limits(target, &call, || false).await;
         while result.is_err() && self.returns_in_time(target).await {
@@ -222,6 +225,10 @@ impl<'a> HostRollout<'a> {
         }
         self.report(host, ReleaseEvent::RolledBack(way.version));
         SwitchOutcome::RolledBack
+    }
+
+    fn order(&self, target: HostVersion, kind: SwitchKind) -> SwitchOrder {
+        SwitchOrder { target, kind, has_hook: self.options.has_hook }
     }
 
     /// Returns whether one more healthy host may restart.
@@ -364,14 +371,19 @@ impl<'a> HostRollout<'a> {
     }
 
     fn report(&self, host: &PreparedHost, event: ReleaseEvent) {
-        self.job.emit(Event::Release { peer: host.label.to_string(), event });
+        self.job.emit(Event::Release { peer: host.remote.name().to_string(), event });
     }
 
     fn report_success(&self, host: &PreparedHost, has_switched: bool) {
-        let PreparedHost { version, sent_bytes, .. } = *host;
-        let (files, bytes) = self.sender.size();
-        let current = ReleaseEvent::Current { version, has_switched, files, bytes, sent_bytes };
-        self.report(host, current);
+        let PreparedHost { target, sent_bytes, .. } = *host;
+        let event = match self.kind {
+            SwitchKind::Rollback => ReleaseEvent::Undone { target, has_switched },
+            SwitchKind::Force { .. } if host.has_switched_before() => {
+                ReleaseEvent::Repeated(target)
+            }
+            _ => ReleaseEvent::Current { target, has_switched, sent_bytes },
+        };
+        self.report(host, event);
     }
 
     fn conclude(&self, outcomes: &[SwitchOutcome]) -> Result<(), JobError> {
@@ -382,18 +394,61 @@ impl<'a> HostRollout<'a> {
         let all = self.hosts.len();
         let RolloutProgress { failed, is_stopped, .. } = *self.progress.borrow();
         let waiting = outcomes.iter().filter(|it| **it == SwitchOutcome::Waiting).count();
-        let error = match (failed, waiting) {
-            (0, 0) => return Ok(()),
-            _ if is_stopped => Error::new(ErrorKind::Stopped, DURING_SWITCH),
-            (_, 0) => Error::failed(format!(
-                "{failed} of {all} hosts have not completed the switch: repeat the command"
-            )),
-            _ => Error::failed(format!(
-                "{failed} of {all} hosts failed, so {waiting} have not switched: send the earlier \
-                 build to roll back, or repeat the command to continue"
-            )),
+        if failed == 0 && waiting == 0 {
+            return Ok(());
+        }
+        if is_stopped {
+            return Err(self.stopped().into());
+        }
+
+        let repeat = self.repetition();
+        let is_forced = matches!(self.kind, SwitchKind::Force { .. });
+        let has_kept_link = |(host, outcome): (&PreparedHost, &SwitchOutcome)| {
+            host.has_switched_before() || *outcome == SwitchOutcome::Waiting
         };
-        Err(error.into())
+        let message = if is_forced && self.hosts.iter().zip(outcomes).all(has_kept_link) {
+            format!(
+                "--exec-after has not succeeded on {} of {all} hosts, and no host has changed its \
+                 version: {repeat}",
+                failed + waiting
+            )
+        } else if waiting == 0 {
+            format!("{failed} of {all} hosts have not completed the switch: {repeat}")
+        } else if self.kind == SwitchKind::Rollback {
+            format!("{failed} of {all} hosts failed, so {waiting} have not switched: {repeat}")
+        } else {
+            let hosts = self.hosts.iter().map(|host| host.remote.name().to_string()).collect();
+            let undo_to = self.shared_previous();
+            return Err(JobError::Halted(HaltedRollout { failed, waiting, hosts, undo_to }));
+        };
+        Err(Error::failed(message).into())
+    }
+
+    fn stopped(&self) -> Error {
+        let message =
+            format!("stopped during the switch; {} to complete the switch", self.repetition());
+        Error::new(ErrorKind::Stopped, message)
+    }
+
+    /// Returns the advice that continues this rollout.
+    fn repetition(&self) -> String {
+        match self.kind {
+            SwitchKind::Rollback => {
+                let digest = short_digest(&self.hosts[0].target.content);
+                format!("repeat the command with `--to {digest}`")
+            }
+            _ => "repeat the command".to_owned(),
+        }
+    }
+
+    /// Returns the short digest of the version that was good on all hosts before the new one.
+    fn shared_previous(&self) -> Option<String> {
+        let previous = |host: &PreparedHost| {
+            let way = host.previous()?;
+            (!host.state.withdrawn.contains(&way.version)).then_some(way.content)
+        };
+        let first = previous(&self.hosts[0])?;
+        self.hosts.iter().all(|host| previous(host) == Some(first)).then(|| short_digest(&first))
     }
 
     fn describe_rollback(&self, outcomes: &[SwitchOutcome]) -> FailedRollout {
@@ -401,7 +456,7 @@ impl<'a> HostRollout<'a> {
         for (host, outcome) in self.hosts.iter().zip(outcomes) {
             let has_kept_it = *outcome == SwitchOutcome::Waiting && host.has_switched_before();
             if *outcome == SwitchOutcome::NotRolledBack || has_kept_it {
-                not_rolled_back.push(host.label.to_string());
+                not_rolled_back.push(host.remote.name().to_string());
             }
         }
 

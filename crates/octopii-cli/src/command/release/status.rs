@@ -191,7 +191,7 @@ fn rolled_out(release: &Release) -> Option<u64> {
     release.rollout().filter(|rollout| rollout.is_open()).map(Rollout::version)
 }
 
-fn print_table<const N: usize>(output: Output, head: [&str; N], rows: Vec<[String; N]>) {
+pub(super) fn print_table<const N: usize>(output: Output, head: [&str; N], rows: Vec<[String; N]>) {
     if rows.is_empty() {
         return;
     }

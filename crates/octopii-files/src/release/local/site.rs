@@ -172,6 +172,45 @@ impl DeploySite {
             Err(e) => return Err(failed(&marker)(e)),
         }
         repository.create_layout()?;
+        let site = Self::load(repository, lock)?;
+        site.fill_reserve();
+        Ok(site)
+    }
+
+    /// Reads an existing site of the release `name`, without its lock, and writes nothing. The
+    /// caller must not change the site.
+    pub(crate) fn inspect(
+        vfs: &Arc<dyn Vfs>,
+        path: &Path,
+        name: &str,
+    ) -> Result<Self, ReleaseDiskError> {
+        let marker = path.join(MARKER);
+        let why = match read_file(&**vfs, &marker, 1024) {
+            Ok(own) if own.trim_ascii_end() == name.as_bytes() => {
+                return Self::load(VersionRepository::open(vfs, path)?, None);
+            }
+            Ok(own) => {
+                let own = String::from_utf8_lossy(own.trim_ascii_end());
+                format!("follows the release {own:?} of a cluster: pass that name instead")
+            }
+            Err(e)
+                if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
+            {
+                "has no release: name the directory that you gave to `send --release`".to_owned()
+            }
+            Err(e) => return Err(failed(&marker)(e)),
+        };
+        let shown = if path.is_empty() { Path::new(".") } else { path };
+        Err(ReleaseDiskError::new(
+            DiskErrorCause::Unusable,
+            format!("{} {why}", display_path(shown)),
+        ))
+    }
+
+    fn load(
+        repository: VersionRepository,
+        lock: Option<Box<dyn LockGuard>>,
+    ) -> Result<Self, ReleaseDiskError> {
         let mut state: DeploySiteState = repository.load(STATE)?.unwrap_or_default();
         let mut good = repository.load(GOOD)?;
         let is_unsaved = repository.dir.attributes(Path::new(UNSAVED)).is_ok();
@@ -185,7 +224,7 @@ impl DeploySite {
                 .ok()
                 .and_then(|to| version_in(to.as_ref()));
         }
-        let site = Self {
+        Ok(Self {
             state: Arc::new(Mutex::new(state)),
             good: Arc::new(Mutex::new(good)),
             updating: Arc::new(Mutex::new(if is_unsaved {
@@ -195,9 +234,7 @@ impl DeploySite {
             })),
             repository,
             _lock: Arc::new(lock),
-        };
-        site.fill_reserve();
-        Ok(site)
+        })
     }
 
     /// Does not block.
@@ -439,7 +476,7 @@ impl DeploySite {
 
     /// Repeats a small `write` that has found the disk full, with the space of the reserve, and
     /// then of all unfinished copies.
-    fn with_reserve(
+    pub(crate) fn with_reserve(
         &self,
         write: impl Fn() -> Result<(), ReleaseDiskError>,
     ) -> Result<(), ReleaseDiskError> {

@@ -29,6 +29,8 @@ pub(super) fn to_send(case: &Case, found: Vec<Vec<Found>>) -> CopyPlan {
         JobKind::Release { batch, .. } => Mode::Release(ReleaseOptions {
             batch: batch.map(Batch::Count),
             undoes_on_failure: true,
+            forced_run: None,
+            has_hook: true,
             hook_timeout: case.hook_timeout,
         }),
         JobKind::Watch => Mode::Watch,
