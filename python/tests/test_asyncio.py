@@ -1,19 +1,30 @@
 """What only `AsyncClient` does. The other modules run most of their tests with it too."""
 
 import asyncio
+import contextlib
+import gc
 import os
 import threading
+from types import SimpleNamespace
 
+import anyio
+import httpx
 import pytest
 from test_deployment import fork, silent_node
 from test_manual import PYTHON, blocks
 from test_releases import LARGE, Site
 
 import octopii
+from octopii._async import connections
 
 
 def connect(cluster, urls=None):
     return octopii.AsyncClient(urls or cluster.urls, token=cluster.token, timeout=120)
+
+
+def mocked(answer, **options):
+    transport = httpx.MockTransport(answer)
+    return octopii.AsyncClient("http://127.0.0.1:1", token="t", transport=transport, **options)
 
 
 def run(cluster, test):
@@ -61,7 +72,6 @@ def test_cancelled_waiter_leaves_the_queue_and_cancelled_holder_frees_the_lock(c
         await anext(it async for it in kv.observe(f"lock-queue/{name}/") if it)
 
         for task, prefix in [(waiter, "lock-queue"), (holder, "locks")]:
-            # As with anyio, which cancels a task until it has ended.
             while task.cancel():
                 await asyncio.sleep(0)
             assert task.cancelled()
@@ -85,6 +95,119 @@ def test_cancellation_ends_the_wait_for_a_silent_node(cluster):
 
     with silent_node() as (_, url):
         asyncio.run(main())
+
+
+def test_release_under_a_cancelled_scope_of_anyio_does_not_spin(monkeypatch):
+    async def answer(request):
+        if request.method == "DELETE":
+            await asyncio.sleep(0.2)
+            revoked.append(request.url.path)
+        return httpx.Response(200, json={"id": "5"})
+
+    async def counted(*arguments, **options):
+        waits.append(1)
+        return await wait(*arguments, **options)
+
+    async def main():
+        with anyio.CancelScope() as scope:
+            async with mocked(answer).kv.lease(ttl=600):
+                scope.cancel()
+                await asyncio.Event().wait()
+
+    revoked, waits, wait = [], [], asyncio.wait
+    monkeypatch.setattr(asyncio, "wait", counted)
+    asyncio.run(main())
+    assert (revoked, len(waits)) == (["/v1/leases/5"], 1)
+
+
+def test_requests_with_timeouts_of_their_own_fail_over(cluster, key):
+    async def main():
+        async with asyncio.timeout(30), connect(cluster, [url, *cluster.urls]) as client:
+            while True:
+                with contextlib.suppress(TimeoutError):
+                    return await asyncio.wait_for(client.kv.get(key), 0.4)
+
+    with silent_node() as (_, url):
+        assert asyncio.run(main()) is None
+
+
+def test_request_waits_for_its_turn_while_the_cluster_serves_others(monkeypatch):
+    async def answer(_):
+        nonlocal now
+        now += 0.002
+        await asyncio.sleep(0.001)
+        return httpx.Response(200, json={"revision": "1"})
+
+    async def main():
+        kv = mocked(answer, timeout=0.2).kv
+        return await asyncio.gather(*(kv.put("a", "1") for _ in range(300)))
+
+    now = 0
+    monkeypatch.setattr("octopii._async.nodes.time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setitem(connections._TURNS, connections.Lane.DATA, 1)
+    assert asyncio.run(main()) == [1] * 300
+
+
+def test_crowd_of_tasks_waits_for_a_lock_in_its_own_process(cluster, key):
+    name, queue = key.decode(), b"lock-queue/" + key
+
+    async def test(kv):
+        async def count():
+            async with kv.lock(name, ttl=600):
+                lengths.append(len((await kv.list(queue)).entries))
+
+        lengths = []
+        async with kv.lock(name, ttl=600):
+            counting = asyncio.gather(*(count() for _ in range(40)))
+            await anext(it async for it in kv.observe(queue) if len(it) >= 16)
+            with pytest.raises(octopii.LockHeld):
+                await kv.lock(name, wait=0.1).__aenter__()
+        await counting
+        assert max(lengths) <= 16
+
+    run(cluster, test)
+
+
+def test_connections_of_a_burst_are_closed_later(cluster, key, monkeypatch):
+    async def test(kv):
+        gc.collect()
+        files = len(os.listdir("/dev/fd"))
+        await asyncio.gather(*(kv.get(key) for _ in range(60)))
+        monkeypatch.setattr("octopii._async.pool._IDLE_TIME", 0)
+        await kv.get(key)
+        assert len(os.listdir("/dev/fd")) - files < 10
+
+    run(cluster, test)
+
+
+@pytest.mark.parametrize("method", ["watch", "observe"])
+def test_polling_with_short_timeouts_needs_one_connection(method):
+    async def body():
+        yield b'event: ready\ndata: {"revision": "1"}\n\n'
+        await is_changed.wait()
+        yield b'event: change\ndata: {"revision": "2", "events": [{"key": "a", "value": ""}]}\n\n'
+
+    async def answer(request):
+        paths.append(request.url.path)
+        await asyncio.sleep(0.05)
+        if request.url.path == "/v1/kv":
+            return httpx.Response(200, json={"revision": "1", "entries": [], "more": False})
+        return httpx.Response(200, headers={"content-type": "text/event-stream"}, content=body())
+
+    async def main():
+        items = getattr(mocked(answer).kv, method)()
+        for _ in range(30):
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(anext(items), 0.01)
+        is_changed.set()
+        async for item in items:
+            if item:
+                return item
+
+    paths, is_changed = [], asyncio.Event()
+    expected = octopii.Change(2, [octopii.Event(b"a", b"")]) if method == "watch" else {b"a": b""}
+    assert asyncio.run(main()) == expected
+    assert paths.count("/v1/watch") == 1
 
 
 def test_loss_of_a_lock_cancels_its_block(cluster, key):

@@ -187,12 +187,13 @@ def test_wait_for_a_lock_outlasts_a_late_failover(each_client, monkeypatch):
 
 
 def test_end_of_a_block_reports_a_lost_key_but_no_failed_release(caplog, each_client, monkeypatch):
-    monkeypatch.setattr(f"{each_client}.lock.LEAVING", 0.5)
-    monkeypatch.setattr(f"{each_client}.lock._LAST_ATTEMPT", 0.1)
+    monkeypatch.setattr(f"{each_client}.lease._LEAVING", 0.5)
+    monkeypatch.setattr(f"{each_client}.lease._LAST_ATTEMPT", 0.1)
 
     def hold(*answers):
         granted = ok({"id": "5"}), ok({"key": "locks/a", "token": "9"})
-        with scripted(*granted, *answers, timeout=0.5)[0].kv.lock("a", ttl=3600):
+        client, _ = scripted(*granted, *answers, timeout=0.5)
+        with client, client.kv.lock("a", ttl=3600):
             pass
 
     for changed in (error(404, "not_found"), ok(lock_key(10))):
@@ -200,7 +201,7 @@ def test_end_of_a_block_reports_a_lost_key_but_no_failed_release(caplog, each_cl
             hold(changed, ok({"id": "5"}))
     assert caplog.text == ""
     hold(ok(lock_key(9)), REFUSED)
-    assert "lease 5, so its keys and locks remain for up to 3600 s" in caplog.text
+    assert "lease 5, so its keys and locks may remain for 3600 s" in caplog.text
     hold(REFUSED)
     assert "cannot confirm that the lock locks/a was held" in caplog.text
 
@@ -249,8 +250,42 @@ def test_observer_reads_again_after_a_compaction_or_an_outage(each_client, monke
     assert [next(states) for _ in expected] == expected
     with pytest.raises(octopii.Error, match="permission_denied"):
         next(states)
-    with pytest.raises(octopii.Unavailable):
-        next(scripted(REFUSED, timeout=0.1)[0].kv.observe())
+
+
+def test_observer_waits_for_a_cluster_that_is_down_at_its_start(caplog):
+    def answer(_):
+        if "still waiting for the keys" not in caplog.text:
+            raise REFUSED
+        return ok({"revision": "1", "entries": [], "more": False})
+
+    assert next(scripted(answer, timeout=0.1)[0].kv.observe()) == {}
+
+
+def test_revocation_outlasts_the_timeout_of_its_client(each_client, monkeypatch):
+    def answer(request):
+        if request.method == "DELETE" and len(requests) < 20:
+            raise REFUSED
+        return ok({"id": "5"})
+
+    monkeypatch.setattr(f"{each_client}.lease._LEAVING", 0)
+    client, requests = scripted(answer, timeout=0.05)
+    with client.kv.lease(ttl=3600):
+        pass
+    wait_for(lambda: len(requests) == 20)
+
+
+def test_nested_blocks_share_their_wait_in_an_outage(each_client, monkeypatch):
+    def answer(request):
+        if request.method != "DELETE":
+            return ok({"id": str(len(requests))})
+        limits.setdefault(request.url.path, request.extensions["timeout"]["connect"])
+        raise REFUSED
+
+    monkeypatch.setattr(f"{each_client}.lease._LEAVING", 1)
+    (client, requests), limits = scripted(answer), {}
+    with client, client.kv.lease(ttl=3600), client.kv.lease(ttl=3600):
+        pass
+    assert limits["/v1/leases/1"] <= 0.25
 
 
 @pytest.mark.parametrize("wait", [None, 0.3])

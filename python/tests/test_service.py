@@ -85,6 +85,10 @@ def test_service_outlasts_outages_with_one_leader_at_a_time(cluster, kv, instanc
     leader.process.send_signal(signal.SIGCONT)
     settle(kv, instances[1:], "fifth")
 
+    # Without its key, the leader still believes in its lock until the next renewal.
+    kv.delete("locks/shop/leader")
+    settle(kv, instances[1:], "sixth")
+
     for instance in instances[1:]:
         instance.stop()
     assert kv.list("locks/shop/").entries == []

@@ -8,6 +8,7 @@ from ._answers import Change, Committed, Event, Holder, Listing, Method
 from ._async.client import AsyncClient
 from ._async.lease import AsyncLease
 from ._async.lock import AsyncLock
+from ._async.observer import AsyncObserver
 from ._async.releases import AsyncReleases
 from ._async.store import AsyncStore
 from ._async.transaction import AsyncTransaction
@@ -15,6 +16,7 @@ from ._async.watch import AsyncWatch
 from ._blocking.client import Client
 from ._blocking.lease import Lease
 from ._blocking.lock import Lock
+from ._blocking.observer import Observer
 from ._blocking.releases import Releases
 from ._blocking.store import Store
 from ._blocking.transaction import Transaction
@@ -38,6 +40,7 @@ __all__ = [
     "AsyncClient",
     "AsyncLease",
     "AsyncLock",
+    "AsyncObserver",
     "AsyncReleases",
     "AsyncStore",
     "AsyncTransaction",
@@ -59,6 +62,7 @@ __all__ = [
     "LockHeld",
     "Method",
     "NotFound",
+    "Observer",
     "OutcomeUnknown",
     "Progress",
     "Receipt",

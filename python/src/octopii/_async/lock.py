@@ -10,18 +10,15 @@ from .._errors import Error, LeaseLost, LockHeld, NotFound, OutcomeUnknown, Unav
 from .._values import Data, encode, segment, to_bytes
 from . import runtime
 from .connections import Lane
-from .lease import LEAVING, LOG, AsyncLease
+from .lease import LOG, AsyncLease
 from .nodes import AsyncNodes, Repeat
 from .transaction import AsyncTransaction
-
-_LAST_ATTEMPT = 1.0
-"""Seconds for the end of a lease, after the cluster has already left a question open."""
 
 _LONGEST_WAIT = 3600.0
 """Longest wait that a node accepts for one request, in seconds."""
 
-_RENEWAL_PERIOD = 1.0
-"""Seconds between the renewals for a lock. They show a silent node, and a lost key."""
+_CHECK_PERIOD = 0.5
+"""Seconds after which a task that waits behind others of its process notices `cancel`."""
 
 
 class AsyncLock:
@@ -55,14 +52,14 @@ async def locked(
     nodes: AsyncNodes, name: str, value: Data, ttl: float, wait: float | None, cancel: runtime.Event
 ) -> AsyncIterator[AsyncLock]:
     lock = await _Waiter(nodes, name, value, wait, cancel).acquire(ttl)
-    lease, timeout = lock.lease, LEAVING
+    lease = lock.lease
     lease._lock = lock.key, lock.token
     try:
         async with lease._guard():
             yield lock
         try:
             # The key can have changed since the last renewal.
-            await lease._check_lock(LEAVING)
+            await lease._check_lock(**lease._limits_for_leaving())
         except LeaseLost:
             raise
         except Error as error:
@@ -71,9 +68,8 @@ async def locked(
                 lock.key,
                 error,
             )
-            timeout = _LAST_ATTEMPT
     finally:
-        await lease._end(timeout)
+        await lease._end()
 
 
 class _Waiter:
@@ -91,10 +87,22 @@ class _Waiter:
         self._is_patient = wait is not None
 
     async def acquire(self, ttl: float) -> AsyncLock:
+        async with self._nodes.connections.turn_at_lock(self._name, self._patience):
+            return await self._acquire(ttl)
+
+    def _patience(self) -> float:
+        self._check()
+        if not _left(self._end):
+            raise LockHeld(f"other tasks wait for the lock {self._name!r}: increase `wait`")
+        return min(_left(self._end), _CHECK_PERIOD)
+
+    async def _acquire(self, ttl: float) -> AsyncLock:
         """Waits through outages. A lease that ends in one is replaced."""
         while True:
             try:
-                lease = await AsyncLease._grant(self._nodes, ttl, _RENEWAL_PERIOD, self._check)
+                lease = await AsyncLease._grant(
+                    self._nodes, ttl, is_for_lock=True, check=self._check
+                )
                 return await self._wait_with(lease)
             except (Unavailable, OutcomeUnknown, LeaseLost) as error:
                 self._check()
@@ -121,7 +129,7 @@ class _Waiter:
                 lease.check()
                 return lock
         except BaseException:
-            await lease._end(LEAVING)
+            await lease._end()
             raise
 
     async def _ask(self, lease: AsyncLease, until: float) -> AsyncLock:

@@ -39,6 +39,9 @@ _LARGE_BODY = 1 << 18
 _CHECK_PERIOD = 0.05
 """Time after which a waiting request notices that it should end or move, in seconds."""
 
+_SILENCE = 1.0
+"""Length of an outage from which a cancelled request counts against its node, in seconds."""
+
 _REVISION = "Octopii-Revision"
 """Header with the highest revision so far. The cluster from before a restore refuses it."""
 
@@ -68,12 +71,22 @@ class AsyncNodes:
         self, urls: Sequence[str], connections: AsyncConnections, timeout: float, *, resolves: bool
     ) -> None:
         self._urls, self._resolves = urls, resolves
-        self._connections = connections
+        self.connections = connections
         self._current = Node(0, urls[0])
         self._votes = dict.fromkeys(urls, Fraction(1))
         self._lookups: dict[tuple[int, Node], futures.Future[Node]] = {}
         self._revision = 0
+        self._served = time.monotonic()
+        self._failing_since: float | None = None
         self.timeout = timeout
+        self.lock_leases: set[int] = set()
+        """The leases with which this client holds locks, or waits for them."""
+
+    @property
+    def outage(self) -> float:
+        """Seconds for which all attempts have failed."""
+        since = self._failing_since
+        return 0 if since is None else time.monotonic() - since
 
     async def ask(
         self, method: str, path: str, repeat: Repeat, read: Callable[[Any], T], **options: Any
@@ -98,15 +111,25 @@ class AsyncNodes:
         timeout: float | None = None,
         **options: Any,
     ) -> T:
-        """Waits for a turn in `lane`, and then calls `_request`. Each may take `timeout`."""
+        """Calls `_request`, after waiting for a turn in `lane` while the cluster serves others."""
         timeout = self.timeout if timeout is None else timeout
+        patience = functools.partial(self._patience, time.monotonic(), timeout)
         attempts: _Attempts = {}
         try:
-            async with self._connections.turn(lane, timeout):
+            async with self.connections.turn(lane, patience):
                 return await self._request(method, path, repeat, read, timeout, attempts, **options)
         finally:
             for attempt in attempts.values():
                 attempt.abandon(httpx.Response.aclose)
+
+    def _patience(self, start: float, timeout: float) -> float:
+        left = max(start, self._served) + timeout - time.monotonic()
+        if left <= 0:
+            raise Unavailable(
+                f"the request waits behind others of this client, and none was answered within "
+                f"{timeout:.3g} s: check the cluster, or increase `timeout`"
+            )
+        return left
 
     async def _request(
         self,
@@ -122,21 +145,23 @@ class AsyncNodes:
         body: bytes | Callable[[], bytes] = b"",
         wait: float = 0,
         needs_start: bool = False,
+        shares: int = 3,
         check: Callable[[], None] | None = None,
     ) -> T:
         """Returns what `read` makes of a successful response. It must close a stream of events.
 
         `wait` is the time for which a healthy node may hold the request, in seconds. With
         `needs_start`, it does not extend the search for such a node. A function as `body` runs for
-        each attempt.
+        each attempt. A stalled node gets only one of the `shares` of `timeout`, to leave time for
+        the others.
 
         With `check`, the request ends as soon as that raises an exception. It also moves on when
         another request has failed at its node, because it cannot tell a frozen node from a wait.
         """
         latest_start = time.monotonic() + timeout
         end, pause = latest_start + wait, 0.02
-        # A stalled node must leave time for the others, if they can take over.
-        share = wait + (timeout if repeat is Repeat.NEVER else timeout / 3)
+        share = timeout / shares
+        longest = wait + (timeout if repeat is Repeat.NEVER else share)
         if given := {name: value for name, value in (query or {}).items() if value is not None}:
             path += "?" + urlencode(given)
         if len(path) > _MAX_PATH:
@@ -147,13 +172,13 @@ class AsyncNodes:
         may_have_run = False
         failures: dict[str, Error | httpx.RequestError] = {}
         while (left := end - time.monotonic()) > 0:
-            node = self._current
+            node, sent = self._current, time.monotonic()
             content = body() if callable(body) else body
             try:
-                http = self._connections.pool()
-                node = await self._resolved(node, min(left, timeout / 3), check)
+                http = self.connections.pool()
+                node = await self._resolved(node, min(left, share), check)
                 left = max(end - time.monotonic(), _CHECK_PERIOD)
-                limits = httpx.Timeout(min(left, share), connect=min(left, timeout / 3))
+                limits = httpx.Timeout(min(left, longest), connect=min(left, share))
                 headers[_REVISION] = str(self._revision)
                 request = http.build_request(
                     method,
@@ -178,6 +203,13 @@ class AsyncNodes:
                     may_have_run = True
                 elif error.code not in (*_REFUSED_FOR_NOW, "unauthenticated"):
                     _fail(error, may_have_run and repeat is Repeat.WITH_KEY)
+            except BaseException:
+                # A program that cancels each request after its own timeout must fail over too.
+                self._record_failure(sent)
+                if self.outage > _SILENCE:
+                    self._leave(node)
+                raise
+            self._record_failure(sent)
             if refusal := self._refusal_of_token(failures):
                 _fail(refusal, may_have_run and repeat is not Repeat.FREELY)
             self._leave(node)
@@ -203,6 +235,10 @@ class AsyncNodes:
         node.aim(request := httpx.Request("GET", node.url))
         if response.url.netloc == request.url.netloc:
             self._leave(node)
+
+    def _record_failure(self, sent: float) -> None:
+        if self._failing_since is None:
+            self._failing_since = max(sent, self._served)
 
     def _leave(self, node: Node) -> None:
         """Moves on to the next address. A name is resolved again each time its turn comes."""
@@ -241,7 +277,7 @@ class AsyncNodes:
                 return node.resolved()
         end = time.monotonic() + limit
         while not await runtime.wait_for_thread(lookup, _CHECK_PERIOD):
-            self._connections.check_open()
+            self.connections.check_open()
             if check:
                 check()
             is_other_ready = any(
@@ -284,7 +320,7 @@ class AsyncNodes:
             attempts[name] = runtime.Job(send)
 
         while not await attempts[name].wait(_CHECK_PERIOD):
-            self._connections.check_open()
+            self.connections.check_open()
             check()
             if self._current.name != name:
                 raise httpx.ReadError("stopped waiting for this node after another request failed")
@@ -298,8 +334,10 @@ class AsyncNodes:
             raise httpx.TransportError(repr(cause)) from cause
         if (revision := response.headers.get(_REVISION, "")).isdecimal():
             self._revision = max(self._revision, int(revision))
+        if not response.is_server_error:
+            self._served, self._failing_since = time.monotonic(), None
         if response.is_success and is_stream(response):
-            self._connections.keep(response)
+            self.connections.keep(response)
             return response
         try:
             body = await (

@@ -5,11 +5,17 @@ all waiting requests. So each concurrent request gets a pool of its own here.
 """
 
 import ssl
+import time
+from collections import deque
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 import httpx
 
 _MAX_IDLE = 256
+
+_IDLE_TIME = 5.0
+"""Seconds after which httpx no longer uses a connection. It would keep its place at the node."""
 
 _ONE_CONNECTION = httpx.Limits(max_connections=None, max_keepalive_connections=1)
 
@@ -18,11 +24,12 @@ class AsyncPool(httpx.AsyncBaseTransport):
     def __init__(self, tls: ssl.SSLContext) -> None:
         self._tls = tls
         self._open: set[httpx.AsyncHTTPTransport] = set()
-        self._idle = [self._create()]
+        self._idle = deque([(self._create(), time.monotonic())])
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        await self._close_expired()
         try:
-            connection = self._idle.pop()
+            connection, _ = self._idle.pop()
         except IndexError:
             connection = self._create()
 
@@ -37,7 +44,7 @@ class AsyncPool(httpx.AsyncBaseTransport):
 
     async def release(self, connection: httpx.AsyncHTTPTransport, *, is_reusable: bool) -> None:
         if is_reusable and len(self._idle) < _MAX_IDLE:
-            self._idle.append(connection)
+            self._idle.append((connection, time.monotonic()))
         else:
             self._open.discard(connection)
             await connection.aclose()
@@ -45,6 +52,13 @@ class AsyncPool(httpx.AsyncBaseTransport):
     async def aclose(self) -> None:
         for connection in self._open.copy():
             await connection.aclose()
+
+    async def _close_expired(self) -> None:
+        # Another thread can take the last one.
+        with suppress(IndexError):
+            while time.monotonic() - self._idle[0][1] > _IDLE_TIME:
+                connection, _ = self._idle.popleft()
+                await self.release(connection, is_reusable=False)
 
     def _create(self) -> httpx.AsyncHTTPTransport:
         connection = httpx.AsyncHTTPTransport(verify=self._tls, limits=_ONE_CONNECTION)

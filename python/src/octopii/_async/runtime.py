@@ -9,14 +9,15 @@ from typing import Any, Generic, TypeVar
 
 import httpx
 
-from .._errors import Unavailable
-
 T = TypeVar("T")
 
 Work = Callable[[], Coroutine[Any, Any, T]]
 Event = asyncio.Event
 sleep = asyncio.sleep
 current_loop = asyncio.get_running_loop
+
+_RESUME_TIME = 10.0
+"""Seconds for which a `Resumable` goes on without a caller."""
 
 _TASKS: set[asyncio.Task[Any]] = set()
 """The event loop alone would not keep a task alive."""
@@ -26,9 +27,7 @@ class Job(Generic[T]):
     """Work in the background. Its error is seen only through `result`."""
 
     def __init__(self, work: Work[T]) -> None:
-        self._task = asyncio.create_task(work())
-        _TASKS.add(self._task)
-        self._task.add_done_callback(_forget)
+        self._task = _start(work)
 
     @property
     def is_done(self) -> bool:
@@ -51,6 +50,13 @@ class Job(Generic[T]):
 
         self._task.cancel()
         self._task.add_done_callback(discard)
+
+
+def _start(work: Work[T]) -> asyncio.Task[T]:
+    task = asyncio.create_task(work())
+    _TASKS.add(task)
+    task.add_done_callback(_forget)
+    return task
 
 
 def _forget(task: asyncio.Task[Any]) -> None:
@@ -94,19 +100,59 @@ class Turns:
         self._free = asyncio.Semaphore(count)
 
     @asynccontextmanager
-    async def take(self, seconds: float) -> AsyncIterator[None]:
-        try:
-            async with asyncio.timeout(seconds if self._free.locked() else None):
-                await self._free.acquire()
-        except TimeoutError:
-            raise Unavailable(
-                f"the request has waited {seconds:.3g} s behind others of this client: check the "
-                "cluster, start fewer requests at once, or increase `timeout`"
-            ) from None
+    async def take(self, patience: Callable[[], float]) -> AsyncIterator[None]:
+        """Waits in the order of arrival. `patience` returns the seconds until its next call, or
+        raises an exception that ends the wait."""
+        if self._free.locked():
+            turn = Job(self._free.acquire)
+            try:
+                while not await turn.wait(patience()):
+                    pass
+            except BaseException:
+                turn.abandon(self._give_back)
+                raise
+        else:
+            await self._free.acquire()
+
         try:
             yield
         finally:
             self._free.release()
+
+    async def _give_back(self, _: object) -> None:
+        self._free.release()
+
+
+class Resumable(Generic[T]):
+    """A read that goes on for a while after its caller is cancelled. The next caller continues it.
+
+    A program that polls with a short timeout would otherwise connect again for each poll.
+    """
+
+    def __init__(self) -> None:
+        self._task: asyncio.Task[T] | None = None
+        self._expiry: asyncio.TimerHandle | None = None
+
+    async def run(self, work: Work[T]) -> T:
+        while True:
+            if self._expiry:
+                self._expiry.cancel()
+            task = self._task
+            if task is None or not (task.done() or task.get_loop() is current_loop()):
+                task = self._task = _start(work)
+
+            try:
+                if not task.done():
+                    await asyncio.wait([task])
+            except asyncio.CancelledError:
+                self._expiry = current_loop().call_later(_RESUME_TIME, task.cancel)
+                raise
+
+            # Of several callers, only one gets the result.
+            if self._task is task:
+                self._task = None
+                if not task.cancelled():
+                    return task.result()
 
 
 async def wait(event: Event, seconds: float) -> bool:
@@ -132,12 +178,17 @@ async def wait_for_thread(thread: futures.Future[Any], seconds: float) -> bool:
 
 async def complete(work: Work[T]) -> T:
     """Runs work of a limited duration to its end. A cancellation takes effect afterwards."""
+    # The import would slow down the start of every blocking program.
+    import anyio
+
     job, cancellation = Job(work), None
-    while not job.is_done:
-        try:
-            await job.wait(None)
-        except asyncio.CancelledError as error:
-            cancellation = error
+    # A scope of anyio, as in Starlette, repeats its cancellation in each round of the event loop.
+    with anyio.CancelScope(shield=True):
+        while not job.is_done:
+            try:
+                await job.wait(None)
+            except asyncio.CancelledError as error:
+                cancellation = error
     if cancellation:
         raise cancellation
     return job.result()

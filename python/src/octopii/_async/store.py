@@ -1,6 +1,5 @@
 """The key-value store."""
 
-from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
@@ -11,7 +10,7 @@ from . import runtime
 from .lease import AsyncLease, lease_id, leased
 from .lock import AsyncLock, key_of, locked
 from .nodes import AsyncNodes, Repeat
-from .observe import observe_holder, observe_values
+from .observer import AsyncObserver, observe_holder, observe_values
 from .transaction import AsyncTransaction, prefix_to_delete
 from .watch import AsyncWatch
 
@@ -98,12 +97,8 @@ class AsyncStore:
         """Like `watch`, for one key."""
         return runtime.eagerly(AsyncWatch(self._nodes, {"key": to_bytes(key)}, start))
 
-    def observe(self, prefix: Data = "") -> AsyncGenerator[dict[bytes, bytes], None]:
-        """Yields all keys with a prefix and their values: at once, and after each change.
-
-        Raises `Unavailable` if the cluster does not answer at first. Afterwards, it waits through
-        outages, and can skip the states in between.
-        """
+    def observe(self, prefix: Data = "") -> AsyncObserver[dict[bytes, bytes]]:
+        """Yields all keys with a prefix and their values: at once, and after each change."""
         return observe_values(self._nodes, to_bytes(prefix))
 
     def lease(self, ttl: float = 10) -> AbstractAsyncContextManager[AsyncLease]:
@@ -111,7 +106,7 @@ class AsyncStore:
 
         The lease is renewed in the background, and is lost if no renewal succeeds within `ttl`.
         Leaving the block then raises `LeaseLost`. An `AsyncClient` cancels the block just before.
-        During an outage, leaving takes at most 3 s.
+        During an outage, leaving takes at most 4 s.
         """
         return leased(self._nodes, ttl)
 
@@ -132,7 +127,7 @@ class AsyncStore:
         does not answer at first, and otherwise waits without a limit, also through outages. With
         `wait=math.inf`, it waits in both cases. Setting `cancel` stops the wait with an `Error`
         that has the code `cancelled`. Closing the client does the same. The event has no effect
-        once the block has begun. During an outage, leaving takes at most 4 s.
+        once the block has begun. During an outage, leaving takes at most 5 s.
         """
         return locked(self._nodes, name, value, ttl, wait, cancel or runtime.Event())
 
@@ -141,7 +136,7 @@ class AsyncStore:
         entry = await self.entry(key_of(name))
         return Holder(entry.value, entry.modified) if entry else None
 
-    def observe_holder(self, name: str) -> AsyncGenerator[Holder | None, None]:
+    def observe_holder(self, name: str) -> AsyncObserver[Holder | None]:
         """Like `observe`, for the `holder` of a lock. It does not join the lock's queue."""
         return observe_holder(self._nodes, key_of(name))
 

@@ -1,5 +1,6 @@
 """Watches that resume at another node."""
 
+import functools
 import os
 import time
 from collections.abc import AsyncGenerator
@@ -30,12 +31,13 @@ class AsyncWatch:
         self._process = os.getpid()
         self._response: httpx.Response | None = None
         self._events: AsyncGenerator[tuple[str, Any], None] | None = None
+        self._read: runtime.Resumable[Change | None] = runtime.Resumable()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Change:
-        change: Change | None = await self._receive("change")
+        change = await self._read.run(functools.partial(self._receive, "change"))
         if change is None:
             raise StopAsyncIteration
         return change

@@ -24,8 +24,11 @@ class Lane(Enum):
     """Watches and waits for locks have no limit, because one can depend on another."""
 
 
-_TURNS = {Lane.DATA: 64, Lane.CALLS: 128, Lane.LEASES: 32}
+_TURNS = {Lane.DATA: 64, Lane.CALLS: 128, Lane.LEASES: 128}
 """Requests that tasks send at a time. Each needs a connection, and a node has 512 by default."""
+
+_WAITERS = 16
+"""Tasks in the cluster's queue of one lock. Each needs a connection, and renews a lease."""
 
 
 class _Session:
@@ -36,6 +39,9 @@ class _Session:
         self.process, self.loop = os.getpid(), runtime.current_loop()
         self.streams: weakref.WeakSet[httpx.Response] = weakref.WeakSet()
         self.turns = {lane: runtime.Turns(count) for lane, count in _TURNS.items()}
+        self.waiters: weakref.WeakValueDictionary[str, runtime.Turns] = (
+            weakref.WeakValueDictionary()
+        )
 
     @property
     def is_ours(self) -> bool:
@@ -59,9 +65,15 @@ class Connections:
         """Returns the pool of this process."""
         return self._current().http
 
-    def turn(self, lane: Lane, timeout: float) -> AbstractContextManager[None]:
+    def turn(self, lane: Lane, patience: Callable[[], float]) -> AbstractContextManager[None]:
         """Waits until a request of this lane may begin."""
-        return nullcontext() if lane is Lane.WAITS else self._current().turns[lane].take(timeout)
+        return nullcontext() if lane is Lane.WAITS else self._current().turns[lane].take(patience)
+
+    def turn_at_lock(
+        self, name: str, patience: Callable[[], float]
+    ) -> AbstractContextManager[None]:
+        """Waits until one more task may wait for this lock in the cluster."""
+        return self._current().waiters.setdefault(name, runtime.Turns(_WAITERS)).take(patience)
 
     def check_open(self) -> None:
         if self._is_closed:

@@ -1,10 +1,8 @@
 # python/unasync generates this file from _async/lease.py. Do not edit it.
 """Leases that are renewed in the background."""
 
-import functools
 import json
 import logging
-import math
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -19,8 +17,17 @@ from .nodes import Nodes, Repeat
 
 LOG = logging.getLogger("octopii")
 
-LEAVING = 3.0
-"""Longest wait for an answer at the end of a block, in seconds. It outlasts an election."""
+_LEAVING = 4.0
+"""Seconds of an outage for which the end of a block waits. They outlast an election."""
+
+_LAST_ATTEMPT = 0.5
+"""Seconds for each request at the end of a block, once an outage is longer than that."""
+
+_LOCK_PERIOD = 1.0
+"""Seconds between the renewals for a lock. They show a silent node, and a lost key."""
+
+_LOCK_RATE = 50
+"""Most renewals per second for these purposes. More would delay those that keep a lease alive."""
 
 _SAFE_SHARE = 0.9
 """Share of the time to live after which a task is cancelled, so that it stops before the expiry."""
@@ -51,13 +58,19 @@ class Lease:
         cls,
         nodes: Nodes,
         ttl: float,
-        longest_pause: float = math.inf,
+        *,
+        is_for_lock: bool = False,
         check: Callable[[], None] | None = None,
     ) -> Self:
-        sent, body = _now(), json.dumps({"ttl_ms": milliseconds(ttl)}).encode()
-        id = nodes.ask(
-            "POST", "leases", Repeat.WITH_KEY, _id_of, lane=Lane.LEASES, body=body, check=check
-        )
+        content, times = json.dumps({"ttl_ms": milliseconds(ttl)}).encode(), []
+
+        def body() -> bytes:
+            # The wait for a turn does not count against the lease.
+            times.append(_now())
+            return content
+
+        id = nodes.ask("POST", "leases", Repeat.WITH_KEY, _id_of, body=body, check=check)
+        sent = times[0]
         lease = cls(nodes, id, ttl, sent)
         # A failover during the grant can use up the time that the first renewal needs.
         if _now() - sent > ttl / 3:
@@ -65,7 +78,9 @@ class Lease:
                 lease._renew(nodes.timeout, check)
             except NotFound as error:
                 raise LeaseLost(f"lease {id} expired before use: increase `ttl`") from error
-        lease._keeper = runtime.Job(functools.partial(lease._keep, min(ttl / 3, longest_pause)))
+        if is_for_lock:
+            nodes.lock_leases.add(id)
+        lease._keeper = runtime.Job(lease._keep)
         return lease
 
     def check(self) -> None:
@@ -97,16 +112,22 @@ class Lease:
         left = self._renewed + _SAFE_SHARE * self._ttl - _now()
         self._alarm.set(0 if self._failure else left)
 
-    def _keep(self, pause: float) -> None:
+    def _keep(self) -> None:
         try:
-            while not runtime.wait(self._ending, max(self._renewed + pause - _now(), 0)):
+            while not runtime.wait(self._ending, self._time_until_renewal()):
                 self.check()
                 with suppress(Unavailable):  # `check` notices when the time is over.
                     self._renew(self._patience())
-                    self._check_lock(self._patience())
+                    self._check_lock(timeout=self._patience())
         except Exception as error:  # `check` raises it for the caller.
             self._failure = self._failure or error
             self._set_alarm()
+
+    def _time_until_renewal(self) -> float:
+        pause = self._ttl / 3
+        if self.id in (locks := self._nodes.lock_leases):
+            pause = min(pause, max(_LOCK_PERIOD, len(locks) / _LOCK_RATE))
+        return max(self._renewed + pause - _now(), 0)
 
     def _patience(self) -> float:
         return min(self._renewed + self._ttl - _now(), self._nodes.timeout)
@@ -117,41 +138,52 @@ class Lease:
         self._renewed = sent
         self._set_alarm()
 
-    def _check_lock(self, timeout: float) -> None:
+    def _check_lock(self, **limits: float) -> None:
         """Raises `LeaseLost` if the key of the lock has changed. A renewal does not show that."""
         if self._lock is None:
             return
         key, token = self._lock
         with suppress(NotFound):
-            entry = self._ask("GET", f"kv/{segment(key)}", entry_of, timeout=timeout)
+            entry = self._ask("GET", f"kv/{segment(key)}", entry_of, **limits)
             if entry.modified == token:
                 return
         raise LeaseLost(f"the lock's key {key} was removed or overwritten")
 
-    def _end(self, timeout: float) -> None:
+    def _limits_for_leaving(self) -> dict[str, float]:
+        """The blocks of a program share their wait, so that nested ones do not add up."""
+        return {"timeout": max(_LEAVING - self._nodes.outage, _LAST_ATTEMPT), "shares": 2}
+
+    def _end(self) -> None:
         """Removes the lease. A failure is only logged: it says nothing about the block's work."""
         if self._process != os.getpid():
             return
         self._ending.set()
+        self._nodes.lock_leases.discard(self.id)
         if self._keeper:
             self._keeper.abandon()
+        runtime.complete(self._revoke)
 
+    def _revoke(self) -> None:
         try:
-            runtime.complete(functools.partial(self._revoke, timeout))
+            self._ask("DELETE", f"leases/{self.id}", _id_of, **self._limits_for_leaving())
         except Error as error:
             LOG.warning(
-                "cannot revoke lease %d, so its keys and locks remain for up to %g s: %s",
+                "cannot revoke lease %d, so its keys and locks may remain for %g s: %s",
                 self.id,
                 self._ttl,
                 error,
             )
-            # A short outage must not block a lock with a long time to live. Python starts no
-            # thread while it exits.
+            # Python starts no thread while it exits.
             with suppress(RuntimeError):
-                runtime.Job(functools.partial(self._revoke, self._nodes.timeout))
+                runtime.Job(self._keep_revoking)
 
-    def _revoke(self, timeout: float) -> None:
-        self._ask("DELETE", f"leases/{self.id}", _id_of, timeout=timeout)
+    def _keep_revoking(self) -> None:
+        """A new leader restarts the time to live, so a lock would stay taken after an outage."""
+        end = _now() + self._ttl
+        while _now() < end:
+            with suppress(Unavailable):
+                self._ask("DELETE", f"leases/{self.id}", _id_of)
+                return
 
     def _ask(self, method: str, path: str, read: Callable[[Any], Any], **options: Any) -> Any:
         return self._nodes.ask(method, path, Repeat.FREELY, read, lane=Lane.LEASES, **options)
@@ -174,4 +206,4 @@ def leased(nodes: Nodes, ttl: float) -> Iterator[Lease]:
         with lease._guard():
             yield lease
     finally:
-        lease._end(LEAVING)
+        lease._end()

@@ -11,18 +11,15 @@ from .._errors import Error, LeaseLost, LockHeld, NotFound, OutcomeUnknown, Unav
 from .._values import Data, encode, segment, to_bytes
 from . import runtime
 from .connections import Lane
-from .lease import LEAVING, LOG, Lease
+from .lease import LOG, Lease
 from .nodes import Nodes, Repeat
 from .transaction import Transaction
-
-_LAST_ATTEMPT = 1.0
-"""Seconds for the end of a lease, after the cluster has already left a question open."""
 
 _LONGEST_WAIT = 3600.0
 """Longest wait that a node accepts for one request, in seconds."""
 
-_RENEWAL_PERIOD = 1.0
-"""Seconds between the renewals for a lock. They show a silent node, and a lost key."""
+_CHECK_PERIOD = 0.5
+"""Seconds after which a task that waits behind others of its process notices `cancel`."""
 
 
 class Lock:
@@ -56,14 +53,14 @@ def locked(
     nodes: Nodes, name: str, value: Data, ttl: float, wait: float | None, cancel: runtime.Event
 ) -> Iterator[Lock]:
     lock = _Waiter(nodes, name, value, wait, cancel).acquire(ttl)
-    lease, timeout = lock.lease, LEAVING
+    lease = lock.lease
     lease._lock = lock.key, lock.token
     try:
         with lease._guard():
             yield lock
         try:
             # The key can have changed since the last renewal.
-            lease._check_lock(LEAVING)
+            lease._check_lock(**lease._limits_for_leaving())
         except LeaseLost:
             raise
         except Error as error:
@@ -72,9 +69,8 @@ def locked(
                 lock.key,
                 error,
             )
-            timeout = _LAST_ATTEMPT
     finally:
-        lease._end(timeout)
+        lease._end()
 
 
 class _Waiter:
@@ -92,10 +88,20 @@ class _Waiter:
         self._is_patient = wait is not None
 
     def acquire(self, ttl: float) -> Lock:
+        with self._nodes.connections.turn_at_lock(self._name, self._patience):
+            return self._acquire(ttl)
+
+    def _patience(self) -> float:
+        self._check()
+        if not _left(self._end):
+            raise LockHeld(f"other tasks wait for the lock {self._name!r}: increase `wait`")
+        return min(_left(self._end), _CHECK_PERIOD)
+
+    def _acquire(self, ttl: float) -> Lock:
         """Waits through outages. A lease that ends in one is replaced."""
         while True:
             try:
-                lease = Lease._grant(self._nodes, ttl, _RENEWAL_PERIOD, self._check)
+                lease = Lease._grant(self._nodes, ttl, is_for_lock=True, check=self._check)
                 return self._wait_with(lease)
             except (Unavailable, OutcomeUnknown, LeaseLost) as error:
                 self._check()
@@ -122,7 +128,7 @@ class _Waiter:
                 lease.check()
                 return lock
         except BaseException:
-            lease._end(LEAVING)
+            lease._end()
             raise
 
     def _ask(self, lease: Lease, until: float) -> Lock:

@@ -69,8 +69,15 @@ class Turns:
     def __init__(self, count: int) -> None:
         pass
 
-    def take(self, seconds: float) -> AbstractContextManager[None]:
+    def take(self, patience: Callable[[], float]) -> AbstractContextManager[None]:
         return nullcontext()
+
+
+class Resumable(Generic[T]):
+    """Nothing cancels a thread, so no read has to be resumed."""
+
+    def run(self, work: Work[T]) -> T:
+        return work()
 
 
 def wait(event: Event, seconds: float) -> bool:

@@ -1,7 +1,6 @@
 # python/unasync generates this file from _async/store.py. Do not edit it.
 """The key-value store."""
 
-from collections.abc import Generator
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -12,7 +11,7 @@ from . import runtime
 from .lease import Lease, lease_id, leased
 from .lock import Lock, key_of, locked
 from .nodes import Nodes, Repeat
-from .observe import observe_holder, observe_values
+from .observer import Observer, observe_holder, observe_values
 from .transaction import Transaction, prefix_to_delete
 from .watch import Watch
 
@@ -99,12 +98,8 @@ class Store:
         """Like `watch`, for one key."""
         return runtime.eagerly(Watch(self._nodes, {"key": to_bytes(key)}, start))
 
-    def observe(self, prefix: Data = "") -> Generator[dict[bytes, bytes], None]:
-        """Yields all keys with a prefix and their values: at once, and after each change.
-
-        Raises `Unavailable` if the cluster does not answer at first. Afterwards, it waits through
-        outages, and can skip the states in between.
-        """
+    def observe(self, prefix: Data = "") -> Observer[dict[bytes, bytes]]:
+        """Yields all keys with a prefix and their values: at once, and after each change."""
         return observe_values(self._nodes, to_bytes(prefix))
 
     def lease(self, ttl: float = 10) -> AbstractContextManager[Lease]:
@@ -112,7 +107,7 @@ class Store:
 
         The lease is renewed in the background, and is lost if no renewal succeeds within `ttl`.
         Leaving the block then raises `LeaseLost`. An `AsyncClient` cancels the block just before.
-        During an outage, leaving takes at most 3 s.
+        During an outage, leaving takes at most 4 s.
         """
         return leased(self._nodes, ttl)
 
@@ -133,7 +128,7 @@ class Store:
         does not answer at first, and otherwise waits without a limit, also through outages. With
         `wait=math.inf`, it waits in both cases. Setting `cancel` stops the wait with an `Error`
         that has the code `cancelled`. Closing the client does the same. The event has no effect
-        once the block has begun. During an outage, leaving takes at most 4 s.
+        once the block has begun. During an outage, leaving takes at most 5 s.
         """
         return locked(self._nodes, name, value, ttl, wait, cancel or runtime.Event())
 
@@ -142,7 +137,7 @@ class Store:
         entry = self.entry(key_of(name))
         return Holder(entry.value, entry.modified) if entry else None
 
-    def observe_holder(self, name: str) -> Generator[Holder | None, None]:
+    def observe_holder(self, name: str) -> Observer[Holder | None]:
         """Like `observe`, for the `holder` of a lock. It does not join the lock's queue."""
         return observe_holder(self._nodes, key_of(name))
 

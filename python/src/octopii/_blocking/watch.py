@@ -1,6 +1,7 @@
 # python/unasync generates this file from _async/watch.py. Do not edit it.
 """Watches that resume at another node."""
 
+import functools
 import os
 import time
 from collections.abc import Generator
@@ -31,12 +32,13 @@ class Watch:
         self._process = os.getpid()
         self._response: httpx.Response | None = None
         self._events: Generator[tuple[str, Any], None] | None = None
+        self._read: runtime.Resumable[Change | None] = runtime.Resumable()
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Change:
-        change: Change | None = self._receive("change")
+        change = self._read.run(functools.partial(self._receive, "change"))
         if change is None:
             raise StopIteration
         return change
