@@ -4,6 +4,7 @@
 #~ , [\d.]+ \w+ uploaded
 #~ web[12](?=:/srv/site \()
 #~ \S+ \(id \d+\)
+#~ \b[0-9a-f]{12}\b
 #= \d+(?= is staged \()
 #? release status
 eval "$(form-cluster)"
@@ -26,5 +27,5 @@ diff -r build copy
 for host in web1 web2; do
     for dir in site shop; do ssh $host cat /srv/$dir/current/index.html | cmp - build/index.html; done
 done
-# The first version, the sale, the undo, the new shop, the rollout, and the one without a cluster. Only web1 has had the typo, and its undo.
-test "$(ssh web1 cat /tmp/reloads | wc -l) $(ssh web2 cat /tmp/reloads | wc -l)" = "8 6"
+# The first version, the sale, the undo, the new shop, the rollout, and four without a cluster. Only web1 has had the typo, and its undo.
+test "$(ssh web1 cat /tmp/reloads | wc -l) $(ssh web2 cat /tmp/reloads | wc -l)" = "11 9"
