@@ -8,6 +8,7 @@ use super::history::LoginHistory;
 use super::{FailedLogin, LoginManager, LoginTarget, StartedScript};
 use crate::error::Error;
 use crate::event::Event;
+use crate::foreign_messages;
 use crate::machine::login::{QuestionRoute, SshHostConfig};
 
 /// Pause between the logins to a host that may be rebooting.
@@ -58,7 +59,7 @@ impl LoginManager {
 
     /// The shared connection can be the lost one, and would then never answer. But it can also be
     /// alive, and spare a password that nobody is there to type.
-    async fn log_in_beside_shared(
+    pub(super) async fn log_in_beside_shared(
         &self,
         target: LoginTarget<'_>,
         command: &str,
@@ -74,7 +75,10 @@ impl LoginManager {
         }
         match timeout(SHARED_TIMEOUT, self.log_in(unattended, command)).await {
             Ok(Ok(started)) => return Ok(started),
-            Ok(Err(failed)) if failed.is_outage() => outage = Some(failed),
+            // A timeout says nothing about the host, because a dead shared connection causes it too.
+            Ok(Err(failed)) if failed.is_outage() && failed.names_unreached_host() => {
+                outage = Some(failed)
+            }
             Ok(Err(_)) | Err(_) => {}
         }
         match outage {
@@ -85,6 +89,10 @@ impl LoginManager {
 }
 
 impl FailedLogin {
+    fn names_unreached_host(&self) -> bool {
+        self.exit.as_ref().is_some_and(|exit| foreign_messages::is_unreached_host(&exit.messages))
+    }
+
     fn is_outage(&self) -> bool {
         self.failure.is_silence() && self.exit.as_ref().is_none_or(|exit| exit.is_outage)
     }

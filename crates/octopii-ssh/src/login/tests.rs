@@ -1,5 +1,6 @@
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
+use std::sync::atomic::AtomicBool;
 
 use futures_util::future::BoxFuture;
 
@@ -122,4 +123,54 @@ async fn login_that_never_gets_the_terminal_ends_and_names_that_cause() {
     let error = outcome.err().unwrap().failure.to_string();
     assert!(error.contains("waited too long for the terminal"), "{error}");
     assert_eq!(terminal.logins.load(Relaxed), 4);
+}
+
+/// A jump host that needs a password, and has a master. Logins through that fail with `messages`.
+struct BehindMaster {
+    messages: &'static str,
+    has_asked: AtomicBool,
+}
+
+impl LoginProgram for BehindMaster {
+    fn start(&self, command: LoginCommand<'_>) -> io::Result<LoginStreams> {
+        self.has_asked.fetch_or(command.questions != QuestionRoute::Refused, Relaxed);
+        let refusal = "ann@gate: Permission denied (password).";
+        let messages = if command.may_share { self.messages } else { refusal };
+        let login = FailingLogin { messages, has_missed_turn: false };
+        FailingProgram { logins: AtomicU64::new(0), login }.start(command)
+    }
+
+    fn settings<'a>(
+        &'a self,
+        _: &'a str,
+        _: &'a EventCallback,
+    ) -> BoxFuture<'a, Option<SshHostConfig>> {
+        Box::pin(async { None })
+    }
+
+    fn until_stopped(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn password_is_asked_for_unless_the_master_of_a_jump_host_reports_an_outage() {
+    for (messages, asks) in [
+        ("Stdio forwarding request failed: Session open refused by peer", false),
+        // The master is dead.
+        ("Connection timed out during banner exchange", true),
+    ] {
+        let program = Arc::new(BehindMaster { messages, has_asked: AtomicBool::new(false) });
+        let manager = LoginManager::new(&plan(), Arc::new(|_| {}));
+        let manager = LoginManager { program: program.clone(), ..manager };
+        let target = LoginTarget {
+            login: "web1",
+            settings: &SshHostConfig::default(),
+            may_share: true,
+            questions: QuestionRoute::Direct,
+        };
+
+        assert!(manager.log_in_beside_shared(target, "true").await.is_err());
+        assert_eq!(program.has_asked.load(Relaxed), asks, "{messages}");
+    }
 }

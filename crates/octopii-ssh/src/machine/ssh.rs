@@ -180,7 +180,10 @@ impl LoginProgram for SshCommand {
             let hops = settings.jump_hosts.iter().flat_map(|hosts| hosts.split(','));
             let hops: Vec<_> = hops.filter_map(|hop| jump_hosts::words(&line, hop)).collect();
             for words in hops {
-                if has_master(command_with_inherited_signals(&words[0]), &words[1..]).await {
+                // Only ssh can expand a token such as `%r`, so that hop may have a master.
+                let has_token = words.iter().any(|word| word.contains('%'));
+                let ssh = command_with_inherited_signals(&words[0]);
+                if has_token || has_master(ssh, &words[1..]).await {
                     return true;
                 }
             }
