@@ -276,8 +276,9 @@ impl Client {
     }
 
     /// Closes the connections of this client, and cancels its calls, watches and renewals.
-    /// Idempotent. The client first waits up to a second to clean up after a dropped wait for a
-    /// lock, or after a lock that is [released on drop](crate::kv::Lock::release_on_drop).
+    /// Idempotent. The client first waits up to a second for the revocations in the background,
+    /// as after a dropped wait for a lock, or a lock that is [released on
+    /// drop](crate::kv::Lock::release_on_drop).
     #[compile_once]
     pub async fn close(&self) {
         self.executor().timeout(CLOSE_DELAY, self.closing.closed()).await;

@@ -113,8 +113,8 @@ pub(crate) enum KvCommand {
     /// a number that is higher for each later holder of the lock
     Lock {
         name: String,
-        /// Value of the key locks/NAME while you hold the lock, such as this machine's address. Others
-        /// can read and watch that key to find the holder
+        /// Value of the key locks/NAME while you hold the lock, such as this machine's address.
+        /// Others can read and watch that key to find the holder
         #[arg(long)]
         value: Option<OsString>,
         /// Time after which the lock is released if this process dies

@@ -103,29 +103,19 @@ fn start_script(store: &Store, words: &str, script: &str) -> (Process, u32) {
 }
 
 #[test]
-fn release_of_a_lock_outlasts_one_signal_but_not_two() {
+fn release_of_a_lock_outlasts_a_signal_but_not_an_outage() {
     let store = Store::start();
-    let mut holders = ["a", "b"].map(|key| {
-        start_script(&store, &format!("lock {key} --ttl=1h --timeout=1h"), "read end; exit 7")
-    });
+    let (mut holder, script) =
+        start_script(&store, "lock a --ttl=1h --timeout=1h", "read end; exit 7");
     signal(store.node.child.id(), Signal::STOP);
-    for (holder, script) in &mut holders {
-        drop(holder.0.stdin.take());
-        eventually_blocking("the end of the script", || !is_running(*script));
-    }
-    // If a holder has not noticed that end yet, it takes the signal for its script.
+    drop(holder.0.stdin.take());
+    eventually_blocking("the end of the script", || !is_running(script));
+    // If the holder has not noticed that end yet, it takes the signal for its script.
     std::thread::sleep(Duration::from_secs(1));
 
-    let [(patient, _), (impatient, _)] = &mut holders;
-    signal(patient.0.id(), Signal::TERM);
-    eventually_blocking("the end", || {
-        signal(impatient.0.id(), Signal::TERM);
-        impatient.0.try_wait().unwrap().is_some()
-    });
-    assert_eq!(impatient.exit_code(), Some(130));
-
+    signal(holder.0.id(), Signal::TERM);
+    assert_eq!(holder.exit_code(), Some(7));
     signal(store.node.child.id(), Signal::CONT);
-    assert_eq!(patient.exit_code(), Some(7));
 }
 
 #[test]

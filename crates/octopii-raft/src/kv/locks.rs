@@ -74,8 +74,10 @@ pub(super) fn hand_over(state: &mut StateWriter<'_>) -> Result<(), MachineError>
             // its limit.
             keys::set(state, &key, Some(LockState::GRANTED), None)?;
             keys::set(state, &key, None, None)?;
-            // Members of 0.1.6 ignore a value that someone has put into a waiter's key.
-            let value: &[u8] = if state.cluster_version >= SEVENTH { &value } else { &[] };
+            // Anyone can put a value into a waiter's key. Members of 0.1.6 ignore it.
+            let is_carried =
+                state.cluster_version >= SEVENTH && value.len() <= LockCommand::VALUE_LIMIT;
+            let value: &[u8] = if is_carried { &value } else { &[] };
             keys::set(state, &lock_key(&name), Some(value), lease)?;
         }
     }

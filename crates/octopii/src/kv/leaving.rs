@@ -5,10 +5,11 @@ use std::time::Duration;
 use octopii_macros::compile_once;
 use octopii_rpc::internal::Cause;
 use octopii_rpc::{Code, Status};
+use tokio::time::Instant;
 
 use super::Kv;
 use super::lease::Lease;
-use super::lock_queue::unavailable;
+use super::lock_queue::{is_outage, unavailable};
 
 /// Longest wait for an answer. It outlasts an election.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -38,15 +39,12 @@ impl Lease {
         revoked.map(|()| true)
     }
 
-    /// The request goes on after `limit`, so that a short outage does not block a lock with a long
-    /// time to live.
+    /// The attempts go on after `limit`. A new leader restarts the time to live, so a lock would
+    /// otherwise stay taken for that long after an outage.
     async fn revoke_within(self, limit: Duration) -> Result<(), Status> {
         let kv = self.kv.clone();
-        let revoking = kv.executor().spawn({
-            let kv = kv.clone();
-            let id = self.id();
-            async move { kv.revoke_lease(id).await }
-        });
+        let end = kv.executor().now().checked_add(self.ttl);
+        let revoking = kv.executor().spawn(kv.clone().revoke_until(self.id(), end));
         // This stops the renewals.
         drop(self);
 
@@ -62,6 +60,26 @@ impl Lease {
 }
 
 impl Kv {
+    fn revoke_until(
+        self,
+        lease: u64,
+        end: Option<Instant>,
+    ) -> impl Future<Output = Result<(), Status>> {
+        let closing = self.delay_close();
+        async move {
+            let _closing = closing;
+            loop {
+                let outcome = self.revoke_lease(lease).await;
+                if !outcome.as_ref().is_err_and(is_outage) || self.is_closed() {
+                    return outcome;
+                }
+                if self.pause(end).await.is_err() || self.time_until(end).is_zero() {
+                    return outcome;
+                }
+            }
+        }
+    }
+
     async fn is_unchanged(&self, key: &[u8], revision: u64) -> Result<bool, Status> {
         match self.entry(key).await {
             // The cluster was formed anew.

@@ -176,7 +176,7 @@ impl Kv {
         end.map_or(Duration::MAX, |end| end.saturating_duration_since(self.executor().now()))
     }
 
-    fn delay_close(&self) -> watch::Receiver<()> {
+    pub(super) fn delay_close(&self) -> watch::Receiver<()> {
         match &self.store {
             KvBackend::Node(node) => node.parts.releasing.subscribe(),
             KvBackend::Remote(client) => client.delay_close(),

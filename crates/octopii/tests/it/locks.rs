@@ -283,3 +283,20 @@ async fn leaving_in_an_outage_takes_seconds_and_is_completed_afterwards() {
     })
     .await;
 }
+
+#[simulated]
+async fn revocation_outlasts_the_timeout_of_its_client() {
+    with_cluster(3, async |_, client| {
+        let kv = client.kv();
+        let lease = kv.lease(LONG).await.unwrap();
+        lease.put("member", "up").await.unwrap();
+
+        loopback::drop_where(|_, _, _| true);
+        assert!(lease.revoke().await.is_err());
+        tokio::time::sleep(Duration::from_secs(70)).await;
+        loopback::repair();
+        eventually("the end of the lease", async || matches!(kv.get("member").await, Ok(None)))
+            .await;
+    })
+    .await;
+}

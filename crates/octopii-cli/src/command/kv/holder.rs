@@ -82,7 +82,7 @@ pub(super) async fn run(
         }
         Err(status) => {
             tracing::warn!(
-                "cannot release the {noun}, so it stays taken for up to {ttl:?}: {}",
+                "cannot release the {noun}, so it may stay taken for up to {ttl:?}: {}",
                 status.message
             );
         }
