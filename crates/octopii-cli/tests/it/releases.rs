@@ -1,5 +1,7 @@
 //! `octopii release` and `send --release`.
 
+mod undo_on_hosts;
+
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::PermissionsExt;

@@ -19,6 +19,9 @@ fn small_program_does_every_job() {
     run(&["get", "web1:site/*.html", "fetched/"]);
     run(&["send", "--from", "web1", "site", "web2:"]);
     run(&["send", "--release", "site", "web1:app", "--exec-after", "cp index.html ~/hooked"]);
+    let undo = ["release", "undo", "web1:app", "--to", "1", "-e", "sh login", "--no-upload"];
+    let undone = scene.home.program(&scene.program.path, &undo).output().unwrap();
+    assert!(succeeded(&undone).contains("already runs version 1"));
     succeeded(&scene.run(&["rsync", "-a", "site/", "web2:synced"]));
     for copy in [
         "fetched/index.html",
