@@ -11,6 +11,7 @@ import anyio
 import httpx
 import pytest
 from test_deployment import fork, silent_node
+from test_failures import lock_key
 from test_manual import PYTHON, blocks
 from test_releases import LARGE, Site
 
@@ -166,6 +167,38 @@ def test_crowd_of_tasks_waits_for_a_lock_in_its_own_process(cluster, key):
         assert max(lengths) <= 16
 
     run(cluster, test)
+
+
+@pytest.mark.parametrize("wait", [0, None])
+def test_crowd_at_a_lock_learns_of_an_outage(wait):
+    def answer(request):
+        raise httpx.ConnectError("refused")
+
+    async def main():
+        kv = mocked(answer, timeout=0.1).kv
+        taking = (kv.lock("a", wait=wait).__aenter__() for _ in range(40))
+        return await asyncio.gather(*taking, return_exceptions=True)
+
+    assert {type(error) for error in asyncio.run(main())} == {octopii.Unavailable}
+
+
+def test_lock_does_not_wait_behind_puts_and_a_cancelled_call_is_no_outage():
+    async def answer(request):
+        if request.method == "PUT" or "/call/" in request.url.path:
+            await asyncio.Event().wait()
+        return httpx.Response(200, json={"id": "5", **lock_key("9"), "token": "9"})
+
+    async def main():
+        client = mocked(answer, timeout=240)
+        puts = [asyncio.create_task(client.kv.put("a", "1")) for _ in range(100)]
+        await asyncio.sleep(0)
+        async with asyncio.timeout(60), client.kv.lock("a", ttl=600):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(client.call("slow"), 0.2)
+            assert client._nodes.outage == 0
+        assert not any(put.done() for put in puts)
+
+    asyncio.run(main())
 
 
 def test_connections_of_a_burst_are_closed_later(cluster, key, monkeypatch):

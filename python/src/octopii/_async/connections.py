@@ -18,12 +18,13 @@ class Lane(Enum):
 
     DATA = auto()
     CALLS = auto()
+    GRANTS = auto()
     LEASES = auto()
     WAITS = auto()
     """Watches and waits for locks have no limit, because one can depend on another."""
 
 
-_TURNS = {Lane.DATA: 64, Lane.CALLS: 128, Lane.LEASES: 128}
+_TURNS = {Lane.DATA: 64, Lane.CALLS: 128, Lane.GRANTS: 64, Lane.LEASES: 128}
 """Requests that tasks send at a time. Each needs a connection, and a node has 512 by default."""
 
 _WAITERS = 16

@@ -4,21 +4,18 @@ import json
 import math
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 from .._errors import Error, LeaseLost, LockHeld, NotFound, OutcomeUnknown, Unavailable
 from .._values import Data, encode, segment, to_bytes
 from . import runtime
 from .connections import Lane
 from .lease import LOG, AsyncLease
-from .nodes import AsyncNodes, Repeat
+from .nodes import TURN_CHECK_PERIOD, AsyncNodes, Repeat
 from .transaction import AsyncTransaction
 
 _LONGEST_WAIT = 3600.0
 """Longest wait that a node accepts for one request, in seconds."""
-
-_CHECK_PERIOD = 0.5
-"""Seconds after which a task that waits behind others of its process notices `cancel`."""
 
 
 class AsyncLock:
@@ -82,19 +79,30 @@ class _Waiter:
         self._path = f"locks/{segment(name)}"
         # Nodes of 0.1.6 refuse the field.
         self._value = {"value": encode(value)} if to_bytes(value) else {}
-        self._end = time.monotonic() + (math.inf if wait is None else wait)
+        self._start = time.monotonic()
+        self._end = self._start + (math.inf if wait is None else wait)
         # Without a time limit, a wrong address must not look like a lock that is taken.
         self._is_patient = wait is not None
 
     async def acquire(self, ttl: float) -> AsyncLock:
-        async with self._nodes.connections.turn_at_lock(self._name, self._patience):
+        turn = self._nodes.connections.turn_at_lock(self._name, self._patience)
+        async with AsyncExitStack() as stack:
+            # The last attempt needs no turn, because it does not join the queue.
+            with suppress(TimeoutError):
+                await stack.enter_async_context(turn)
             return await self._acquire(ttl)
 
     def _patience(self) -> float:
         self._check()
         if not _left(self._end):
-            raise LockHeld(f"other tasks wait for the lock {self._name!r}: increase `wait`")
-        return min(_left(self._end), _CHECK_PERIOD)
+            raise TimeoutError
+        self._is_patient |= self._nodes.served > self._start
+        if not (self._is_patient or _left(self._start + self._nodes.timeout)):
+            raise Unavailable(
+                f"cannot take the lock {self._name!r}: no node has answered within "
+                f"{self._nodes.timeout:.3g} s"
+            )
+        return min(_left(self._end), TURN_CHECK_PERIOD)
 
     async def _acquire(self, ttl: float) -> AsyncLock:
         """Waits through outages. A lease that ends in one is replaced."""

@@ -71,10 +71,10 @@ class AsyncObserver(Generic[T]):
     async def _next_state(self) -> T:
         while not self._is_closed:
             try:
-                if self._changes:
-                    self._keys.apply(await anext(self._changes))
-                else:
+                if not self._changes:
                     await self._list()
+                elif change := await self._changes._receive("change"):
+                    self._keys.apply(change)
             except Error as error:
                 if self._is_closed:
                     break

@@ -16,7 +16,7 @@ Event = asyncio.Event
 sleep = asyncio.sleep
 current_loop = asyncio.get_running_loop
 
-_RESUME_TIME = 10.0
+_RESUME_TIME = 5.0
 """Seconds for which a `Resumable` goes on without a caller."""
 
 _TASKS: set[asyncio.Task[Any]] = set()

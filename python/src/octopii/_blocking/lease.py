@@ -3,6 +3,7 @@
 
 import json
 import logging
+import math
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -24,10 +25,10 @@ _LAST_ATTEMPT = 0.5
 """Seconds for each request at the end of a block, once an outage is longer than that."""
 
 _LOCK_PERIOD = 1.0
-"""Seconds between the renewals for a lock. They show a silent node, and a lost key."""
+"""Seconds between the checks of a lock. A renewal shows a silent node, and a read a lost key."""
 
-_LOCK_RATE = 50
-"""Most renewals per second for these purposes. More would delay those that keep a lease alive."""
+_LOCK_RATE = 25
+"""Most checks per second for all locks. More would delay the renewals that keep them alive."""
 
 _SAFE_SHARE = 0.9
 """Share of the time to live after which a task is cancelled, so that it stops before the expiry."""
@@ -69,7 +70,9 @@ class Lease:
             times.append(_now())
             return content
 
-        id = nodes.ask("POST", "leases", Repeat.WITH_KEY, _id_of, body=body, check=check)
+        id = nodes.ask(
+            "POST", "leases", Repeat.WITH_KEY, _id_of, lane=Lane.GRANTS, body=body, check=check
+        )
         sent = times[0]
         lease = cls(nodes, id, ttl, sent)
         # A failover during the grant can use up the time that the first renewal needs.
@@ -113,21 +116,26 @@ class Lease:
         self._alarm.set(0 if self._failure else left)
 
     def _keep(self) -> None:
+        checked = self._renewed
         try:
             while not runtime.wait(self._ending, self._time_until_renewal()):
                 self.check()
                 with suppress(Unavailable):  # `check` notices when the time is over.
                     self._renew(self._patience())
-                    self._check_lock(timeout=self._patience())
+                    # A timer can fire slightly early.
+                    if self._renewed - checked > 0.9 * self._lock_period():
+                        checked = self._renewed
+                        self._check_lock(timeout=min(self._patience(), self._ttl / 3))
         except Exception as error:  # `check` raises it for the caller.
             self._failure = self._failure or error
             self._set_alarm()
 
+    def _lock_period(self) -> float:
+        locks = self._nodes.lock_leases
+        return max(_LOCK_PERIOD, len(locks) / _LOCK_RATE) if self.id in locks else math.inf
+
     def _time_until_renewal(self) -> float:
-        pause = self._ttl / 3
-        if self.id in (locks := self._nodes.lock_leases):
-            pause = min(pause, max(_LOCK_PERIOD, len(locks) / _LOCK_RATE))
-        return max(self._renewed + pause - _now(), 0)
+        return max(self._renewed + min(self._ttl / 3, self._lock_period()) - _now(), 0)
 
     def _patience(self) -> float:
         return min(self._renewed + self._ttl - _now(), self._nodes.timeout)

@@ -40,6 +40,9 @@ _LARGE_BODY = 1 << 18
 _CHECK_PERIOD = 0.05
 """Time after which a waiting request notices that it should end or move, in seconds."""
 
+TURN_CHECK_PERIOD = 0.5
+"""The same for a task that waits behind others of its process. There can be thousands."""
+
 _SILENCE = 1.0
 """Length of an outage from which a cancelled request counts against its node, in seconds."""
 
@@ -77,17 +80,15 @@ class Nodes:
         self._votes = dict.fromkeys(urls, Fraction(1))
         self._lookups: dict[tuple[int, Node], futures.Future[Node]] = {}
         self._revision = 0
-        self._served = time.monotonic()
-        self._failing_since: float | None = None
+        self._counted = 0.0
+        """The time up to which `outage` is counted."""
+        self.served = 0.0
+        """The time of the last answer of a working node."""
+        self.outage = 0.0
+        """Seconds for which requests have failed since then."""
         self.timeout = timeout
         self.lock_leases: set[int] = set()
         """The leases with which this client holds locks, or waits for them."""
-
-    @property
-    def outage(self) -> float:
-        """Seconds for which all attempts have failed."""
-        since = self._failing_since
-        return 0 if since is None else time.monotonic() - since
 
     def ask(
         self, method: str, path: str, repeat: Repeat, read: Callable[[Any], T], **options: Any
@@ -112,25 +113,34 @@ class Nodes:
         timeout: float | None = None,
         **options: Any,
     ) -> T:
-        """Calls `_request`, after waiting for a turn in `lane` while the cluster serves others."""
-        timeout = self.timeout if timeout is None else timeout
-        patience = functools.partial(self._patience, time.monotonic(), timeout)
+        """Waits for a turn in `lane`, and then calls `_request`.
+
+        The wait counts against `timeout` only while the cluster serves no other request.
+        """
+        limit = self.timeout if timeout is None else timeout
+        start, check = time.monotonic(), options.get("check")
+
+        def time_left() -> float:
+            return max(start, self.served) + limit - time.monotonic()
+
+        def patience() -> float:
+            if check:
+                check()
+            if (left := time_left()) <= 0:
+                raise Unavailable(
+                    f"the request waits behind others of this client, and none was answered within "
+                    f"{limit:.3g} s: check the cluster, or increase `timeout`"
+                )
+            return min(left, TURN_CHECK_PERIOD) if check else left
+
         attempts: _Attempts = {}
         try:
             with self.connections.turn(lane, patience):
-                return self._request(method, path, repeat, read, timeout, attempts, **options)
+                left = max(time_left(), min(limit, _CHECK_PERIOD))
+                return self._request(method, path, repeat, read, left, attempts, **options)
         finally:
             for attempt in attempts.values():
                 attempt.abandon(httpx.Response.close)
-
-    def _patience(self, start: float, timeout: float) -> float:
-        left = max(start, self._served) + timeout - time.monotonic()
-        if left <= 0:
-            raise Unavailable(
-                f"the request waits behind others of this client, and none was answered within "
-                f"{timeout:.3g} s: check the cluster, or increase `timeout`"
-            )
-        return left
 
     def _request(
         self,
@@ -159,7 +169,8 @@ class Nodes:
         With `check`, the request ends as soon as that raises an exception. It also moves on when
         another request has failed at its node, because it cannot tell a frozen node from a wait.
         """
-        latest_start = time.monotonic() + timeout
+        start = time.monotonic()
+        latest_start = start + timeout
         end, pause = latest_start + wait, 0.02
         share = timeout / shares
         longest = wait + (timeout if repeat is Repeat.NEVER else share)
@@ -173,7 +184,7 @@ class Nodes:
         may_have_run = False
         failures: dict[str, Error | httpx.RequestError] = {}
         while (left := end - time.monotonic()) > 0:
-            node, sent = self._current, time.monotonic()
+            node = self._current
             content = body() if callable(body) else body
             try:
                 http = self.connections.pool()
@@ -206,11 +217,11 @@ class Nodes:
                     _fail(error, may_have_run and repeat is Repeat.WITH_KEY)
             except BaseException:
                 # A program that cancels each request after its own timeout must fail over too.
-                self._record_failure(sent)
+                self._count_outage(start + wait)
                 if self.outage > _SILENCE:
                     self._leave(node)
                 raise
-            self._record_failure(sent)
+            self._count_outage(start + wait)
             if refusal := self._refusal_of_token(failures):
                 _fail(refusal, may_have_run and repeat is not Repeat.FREELY)
             self._leave(node)
@@ -235,9 +246,12 @@ class Nodes:
         if response.url.netloc == request.url.netloc:
             self._leave(node)
 
-    def _record_failure(self, sent: float) -> None:
-        if self._failing_since is None:
-            self._failing_since = max(sent, self._served)
+    def _count_outage(self, due: float) -> None:
+        """Adds the time since a failed request was `due`, unless another request has done so."""
+        now = time.monotonic()
+        if due < now:
+            self.outage += now - max(due, self._counted, self.served)
+            self._counted = now
 
     def _leave(self, node: Node) -> None:
         """Moves on to the next address. A name is resolved again each time its turn comes."""
@@ -334,7 +348,7 @@ class Nodes:
         if (revision := response.headers.get(_REVISION, "")).isdecimal():
             self._revision = max(self._revision, int(revision))
         if not response.is_server_error:
-            self._served, self._failing_since = time.monotonic(), None
+            self.served, self.outage = time.monotonic(), 0
         if response.is_success and is_stream(response):
             self.connections.keep(response)
             return response

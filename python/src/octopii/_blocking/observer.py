@@ -72,10 +72,10 @@ class Observer(Generic[T]):
     def _next_state(self) -> T:
         while not self._is_closed:
             try:
-                if self._changes:
-                    self._keys.apply(next(self._changes))
-                else:
+                if not self._changes:
                     self._list()
+                elif change := self._changes._receive("change"):
+                    self._keys.apply(change)
             except Error as error:
                 if self._is_closed:
                     break
