@@ -129,7 +129,7 @@ async fn prepare(
     for (HostStatus { remote, state, addr }, found) in moving.into_iter().zip(found) {
         match found {
             Ok(target) => {
-                prepared.push(PreparedHost { remote, addr, target, sent_bytes: 0, state })
+                prepared.push(PreparedHost { remote, addr, target, sent_bytes: 0, state });
             }
             Err(error) => {
                 let event = ReleaseEvent::Failed(error.message);
