@@ -90,6 +90,11 @@ pub(crate) fn is_outage(messages: &str, is_direct: bool) -> bool {
     (is_stated || is_cut_off) && !is_refused_login(messages)
 }
 
+/// Returns whether OpenSSH reports a timeout, but not that a host is out of reach.
+pub(crate) fn is_bare_timeout(messages: &str) -> bool {
+    messages.contains("timed out") && !is_unreached_host(messages)
+}
+
 /// Returns whether an old OpenSSH reports a signal. A newer one dies of it.
 pub(crate) fn is_killed(line: &str) -> bool {
     line.contains("Killed by signal")

@@ -76,8 +76,8 @@ impl LoginManager {
         match timeout(SHARED_TIMEOUT, self.log_in(unattended, command)).await {
             Ok(Ok(started)) => return Ok(started),
             // A timeout says nothing about the host, because a dead shared connection causes it too.
-            Ok(Err(failed)) if failed.is_outage() && failed.names_unreached_host() => {
-                outage = Some(failed)
+            Ok(Err(failed)) if failed.is_outage() && !failed.is_bare_timeout() => {
+                outage = Some(failed);
             }
             Ok(Err(_)) | Err(_) => {}
         }
@@ -89,8 +89,8 @@ impl LoginManager {
 }
 
 impl FailedLogin {
-    fn names_unreached_host(&self) -> bool {
-        self.exit.as_ref().is_some_and(|exit| foreign_messages::is_unreached_host(&exit.messages))
+    fn is_bare_timeout(&self) -> bool {
+        self.exit.as_ref().is_none_or(|exit| foreign_messages::is_bare_timeout(&exit.messages))
     }
 
     fn is_outage(&self) -> bool {

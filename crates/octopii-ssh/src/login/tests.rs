@@ -157,6 +157,7 @@ impl LoginProgram for BehindMaster {
 async fn password_is_asked_for_unless_the_master_of_a_jump_host_reports_an_outage() {
     for (messages, asks) in [
         ("Stdio forwarding request failed: Session open refused by peer", false),
+        ("System is booting up. Unprivileged users are not permitted to log in yet.", false),
         // The master is dead.
         ("Connection timed out during banner exchange", true),
     ] {
