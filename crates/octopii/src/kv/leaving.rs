@@ -7,9 +7,9 @@ use octopii_rpc::internal::Cause;
 use octopii_rpc::{Code, Status};
 use tokio::time::Instant;
 
-use super::Kv;
 use super::lease::Lease;
 use super::lock_queue::{is_outage, unavailable};
+use super::{Kv, KvBackend};
 
 /// Longest wait for an answer. It outlasts an election.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -43,7 +43,9 @@ impl Lease {
     /// otherwise stay taken for that long after an outage.
     async fn revoke_within(self, limit: Duration) -> Result<(), Status> {
         let kv = self.kv.clone();
-        let end = kv.executor().now().checked_add(self.ttl);
+        // A node makes one attempt, because the task would keep it running after its drop.
+        let time = if matches!(kv.store, KvBackend::Node(_)) { Duration::ZERO } else { self.ttl };
+        let end = kv.executor().now().checked_add(time);
         let revoking = kv.executor().spawn(kv.clone().revoke_until(self.id(), end));
         // This stops the renewals.
         drop(self);
