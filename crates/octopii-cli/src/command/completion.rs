@@ -33,7 +33,7 @@ pub(crate) fn print_script(output: &Output, shell: Shell) {
         Shell::Bash => {
             // That would split names at spaces, and put no slash after a directory.
             let generated = generated.replace(r#"$(compgen -f "${cur}")"#, "");
-            wrap(&generated, include_str!("completion/wrapper.bash"))
+            wrap(&defer_parsing(&generated), include_str!("completion/wrapper.bash"))
         }
         Shell::Zsh => {
             // After two colons, zsh takes the first operand for the name of a command.
@@ -56,6 +56,16 @@ fn generate(shell: Shell) -> String {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut visible, NAME, &mut script);
     String::from_utf8_lossy(&script).into_owned()
+}
+
+/// Quotes the body of the generated function. Each new bash would take 20 ms to parse it, and most
+/// never complete this command.
+fn defer_parsing(generated: &str) -> String {
+    let parts = generated.strip_prefix("_octopii() {").and_then(|rest| rest.rsplit_once("\n}\n"));
+    let (body, registration) = parts.expect("clap generates one function");
+    let lines: Vec<_> = body.lines().map(str::trim_start).collect();
+    let quoted = lines.join("\n").replace('\'', r"'\''");
+    format!("_octopii() {{\n    eval '{quoted}'\n}}\n{registration}")
 }
 
 /// Renames the generated function, so that the `wrapper` can take its place and call it.
