@@ -79,7 +79,12 @@ pub(crate) async fn run(cx: &mut CommandContext, args: Targeted<KvCommand>) -> R
         }
         KvCommand::List { prefix, keys, limit, with_revision } => {
             let range = KeyRange::prefix(prefix.text()?.as_bytes());
-            let mut list = kv.list_first(range, limit.unwrap_or(usize::MAX)).await?;
+            let limit = limit.unwrap_or(usize::MAX);
+            let mut list = if keys {
+                kv.list_keys(range, limit).await?
+            } else {
+                kv.list_first(range, limit).await?
+            };
             if with_revision {
                 print::revision(output, list.revision());
             }

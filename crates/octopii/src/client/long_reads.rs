@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use octopii_rpc::{Code, Status};
+use octopii_rpc::{CallOptions, Code, Status};
 use octopii_transport::{Address, Connection};
 
 use super::Client;
@@ -47,8 +47,8 @@ impl Client {
         {
             let opening = async {
                 let addr = connection.remote_addr();
-                let mut parts =
-                    self.rpc.server_stream(addr, method, request, LONG_READ_TIMEOUT).await?;
+                let options = CallOptions::new(LONG_READ_TIMEOUT).metadata(self.metadata.clone());
+                let mut parts = self.rpc.server_stream(addr, method, request, options).await?;
                 let Some(Part::Revision(revision)) = parts.next().await.transpose()? else {
                     return Err(malformed());
                 };

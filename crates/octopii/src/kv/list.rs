@@ -1,6 +1,7 @@
 //! Reads of many keys at one revision.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use octopii_rpc::Status;
 
 use super::{Kv, KvBackend, decode, other_machine};
 use crate::service::nested_query_status;
-use crate::service::streams::{LIST, LIST_FIRST, convert, keep_alive};
+use crate::service::streams::{KEYS_ONLY, LIST, LIST_FIRST, convert, keep_alive};
 
 impl Kv {
     /// Lists the keys with a prefix, or in a [`KeyRange`], in their order and at one revision.
@@ -29,6 +30,16 @@ impl Kv {
         limit: usize,
     ) -> Result<List, Status> {
         self.open_list(keys.into(), limit).await
+    }
+
+    /// Like [`list_first`](Self::list_first), but the values may be empty.
+    #[doc(hidden)]
+    pub async fn list_keys(&self, keys: KeyRange, limit: usize) -> Result<List, Status> {
+        let mut kv = self.clone();
+        if let KvBackend::Remote(client) = &mut kv.store {
+            Arc::make_mut(client).metadata.set(KEYS_ONLY, Bytes::new())?;
+        }
+        kv.open_list(keys, limit).await
     }
 
     #[compile_once]

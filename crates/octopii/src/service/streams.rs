@@ -10,7 +10,7 @@ use futures_util::{Stream, StreamExt, TryStreamExt};
 use octopii_files::internal::{RequestSlot, RequestSlots};
 use octopii_raft::internal::StoreCaller;
 use octopii_raft::internal::watch::{Request, WatchPublisher};
-use octopii_raft::{ConsensusError, KeyRange};
+use octopii_raft::{ConsensusError, KeyRange, KvReply, KvResponse};
 use octopii_rpc::{Code, Context, Requests, Status};
 use octopii_transport::{Monitor, Right};
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,8 @@ use super::{nested_query_status, query_status, require_administrator};
 pub(crate) const LIST: &str = "octopii.list_keys";
 /// Like [`LIST`], for a range and a maximum number of keys.
 pub(crate) const LIST_FIRST: &str = "octopii.list_first_keys";
+/// Metadata of a list whose caller needs no values. A node of 0.1.6 sends them anyway.
+pub(crate) const KEYS_ONLY: &str = "keys-only";
 /// Polls for the changes of one watch.
 pub(crate) const WATCH: &str = "octopii.watch_keys";
 /// Pushes the changes for all watches of a client.
@@ -57,12 +59,10 @@ pub(super) fn register(
             let (consensus, slots) = &*shared;
             StoreCaller::new(consensus.clone(), &context).check_read(&keys)?;
             let slot = slots.acquire(context.peer.node_id).await?;
-            respond(
-                slot,
-                convert(
-                    consensus.list_first_keys(keys, limit.try_into().unwrap_or(usize::MAX)).await,
-                ),
-            )
+            let limit = limit.try_into().unwrap_or(usize::MAX);
+            let read = convert(consensus.list_first_keys(keys, limit).await);
+            let is_keys_only = context.metadata.get(KEYS_ONLY).is_some();
+            respond(slot, if is_keys_only { read.map(without_values) } else { read })
         }
     };
     router.require(LIST_FIRST, Right::Connect).register_server_stream(LIST_FIRST, list.clone());
@@ -132,6 +132,19 @@ pub(crate) fn convert(
         .nested()
     };
     Ok((revision, parts.map_err(unreadable).boxed()))
+}
+
+/// Empties the values in the pages of a list. Each page still stands for a limited read of the disk.
+fn without_values((revision, pages): LongRead) -> LongRead {
+    let strip = |page: Result<Bytes, Status>| {
+        let unreadable = |_| Status::new(Code::Internal, "a page of the list is malformed");
+        let mut reply = KvReply::decode(&page?).map_err(unreadable)?;
+        if let KvResponse::Found(entries) = &mut reply.response {
+            entries.iter_mut().for_each(|entry| entry.value.clear());
+        }
+        Ok(reply.encode())
+    };
+    (revision, pages.map(strip).boxed())
 }
 
 /// Lets a read own the runtime that it needs.

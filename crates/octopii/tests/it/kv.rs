@@ -121,6 +121,19 @@ async fn list_ends_at_its_limit() {
 }
 
 #[simulated]
+async fn list_of_keys_transfers_no_values() {
+    with_cluster(1, async |_, client| {
+        let kv = client.kv();
+        kv.put("k/a", "large").await.unwrap();
+        let mut keys = kv.list_keys("k/".into(), usize::MAX).await.unwrap();
+        let entry = keys.next().await.unwrap().unwrap();
+        assert_eq!((&entry.key[..], &entry.value[..]), (&b"k/a"[..], &b""[..]));
+        assert_eq!(kv.list("k/").await.unwrap().next().await.unwrap().unwrap().value, b"large");
+    })
+    .await;
+}
+
+#[simulated]
 async fn list_stays_at_its_revision() {
     with_cluster(1, async |nodes, client| {
         for kv in [nodes[0].kv(), client.kv()] {
