@@ -88,17 +88,22 @@ class _Waiter:
     def acquire(self, ttl: float) -> Lock:
         turn = self._nodes.connections.turn_at_lock(self._name, self._patience)
         with ExitStack() as stack:
-            # The last attempt needs no turn, because it does not join the queue.
+            # Only the cluster knows then whether the lock is taken. This attempt joins no queue.
             with suppress(TimeoutError):
                 stack.enter_context(turn)
             return self._acquire(ttl)
 
     def _patience(self) -> float:
         self._check()
+        is_working = self._nodes.served > self._start
         if not _left(self._end):
+            if is_working and self._end > self._start:
+                raise LockHeld(f"other tasks wait for the lock {self._name!r}: increase `wait`")
             raise TimeoutError
-        self._is_patient |= self._nodes.served > self._start
-        if not (self._is_patient or _left(self._start + self._nodes.timeout)):
+
+        self._is_patient |= is_working
+        is_down = self._nodes.outage > 0 and not _left(self._start + self._nodes.timeout)
+        if is_down and not self._is_patient:
             raise Unavailable(
                 f"cannot take the lock {self._name!r}: no node has answered within "
                 f"{self._nodes.timeout:.3g} s"
