@@ -48,14 +48,19 @@ impl PreparedHost {
         self.has_switched_before() && !self.is_stranded()
     }
 
-    /// Returns the last good version other than the new one.
+    /// Returns the last good version other than the new one, unless it is withdrawn.
     pub(super) fn previous(&self) -> Option<HostVersion> {
-        self.state.way_back_from(self.target.version)
+        let previous = self.state.way_back_from(self.target.version);
+        previous.filter(|way| !self.state.withdrawn.contains(&way.version))
     }
 
-    /// Returns the previous version, unless the new one was good before this command.
+    /// Returns the previous version, unless the new one was good before this command. The target of
+    /// a rollback counts even if its command has failed.
     fn own_way_back(&self) -> Option<HostVersion> {
-        self.previous().filter(|way| self.state.last_good.first() == Some(way))
+        match self.state.rollback_target {
+            Some(chosen) => self.state.get(chosen).filter(|way| way.version != self.target.version),
+            None => self.previous().filter(|way| self.state.last_good.first() == Some(way)),
+        }
     }
 
     /// A host that an earlier command has switched goes back only together with another one of
@@ -69,8 +74,10 @@ impl PreparedHost {
         let older = self.previous().filter(|way| way.version < self.target.version);
         match self.own_way_back().or(older.filter(is_shared)) {
             Some(way) => Ok(way),
-            None if self.state.last_good.is_empty() => Err(RollbackRefusal::NoEarlierVersion),
-            None => Err(RollbackRefusal::AlreadyHadVersion),
+            None if self.state.last_good.first() == Some(&self.target) => {
+                Err(RollbackRefusal::AlreadyHadVersion)
+            }
+            None => Err(RollbackRefusal::NoEarlierVersion),
         }
     }
 }

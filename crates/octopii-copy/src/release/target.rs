@@ -62,12 +62,13 @@ pub(super) fn choose(hosts: &[&HostState]) -> Result<Content, NoTarget> {
             let left = hosts.iter().find_map(|host| host.get(*host.withdrawn.last()?));
             return Err(NoTarget::AlreadyUndone { left: left.map(|left| left.content) });
         }
-        // A rollback that has begun has its target, whatever else the hosts have received.
-        if hosts.iter().any(|host| rollback_target(host) == Some(target)) {
+        // A rollback that has begun has its target, whatever else the hosts have received. So has a
+        // deployment that has left some hosts out.
+        if hosts.iter().any(|host| rollback_target(host) == Some(target) || runs(host, &target)) {
             return Ok(target);
         }
     }
-    if let Some(refusal) = find_undeployed(hosts) {
+    if let Some(refusal) = find_undeployed(hosts, &shared) {
         return Err(refusal);
     }
     match shared[..] {
@@ -110,7 +111,7 @@ fn rollback_target(host: &HostState) -> Option<Content> {
 }
 
 fn previous(host: &HostState) -> Option<HostVersion> {
-    host.way_back_from(host.linked?)
+    host.way_back_from(host.linked?).filter(|previous| !runs(host, &previous.content))
 }
 
 /// A higher number shows a rollback without a record: by 0.1.6, or by sending the earlier build.
@@ -119,12 +120,14 @@ fn is_withdrawn(host: &HostState, kept: HostVersion) -> bool {
 }
 
 /// Finds the trace of a deployment that has switched none of these hosts. The user wants to undo
-/// that one, and not the healthy one before it.
-fn find_undeployed(hosts: &[&HostState]) -> Option<NoTarget> {
+/// that one, and not the healthy one before it. A deployment of one of the `targets` is no such
+/// trace, but an attempt to roll back.
+fn find_undeployed(hosts: &[&HostState], targets: &[Content]) -> Option<NoTarget> {
     let current = distinct(hosts.iter().filter_map(|host| Some(host.current()?.content)));
     hosts.iter().enumerate().find_map(|(at, host)| {
         let waiting = host.get(host.waiting?)?;
-        (!current.contains(&waiting.content)).then_some(NoTarget::NotDeployed(at, waiting.version))
+        let is_known = current.contains(&waiting.content) || targets.contains(&waiting.content);
+        (!is_known).then_some(NoTarget::NotDeployed(at, waiting.version))
     })
 }
 
@@ -230,6 +233,9 @@ mod tests {
             ("a failed canary", &["1a 2b< 3c!", "1a< 2b* 3c+"], Ok(b)),
             ("the canary is left out", &["1a< 2b* 3c+", "1a< 2b* 3c+"], Err(NotDeployed(0, 3))),
             ("the same with a kept build", &["1a+ 2b< 3c*"], Err(NotDeployed(0, 1))),
+            ("a failed attempt to send the old build", &["1a<+ 2b*"], Ok(a)),
+            ("the same build twice", &["1a 2b< 3b*"], Err(NoPrevious(0))),
+            ("a canary after an abandoned rollout", &["1a< 2bw 3c*", "1a* 2b+"], Ok(a)),
             ("the canary has not moved", &["1a 2b! 3c+", "1a< 2b* 3c+"], Err(NotDeployed(0, 3))),
             ("half an undo", &["1a 2b*r 3c<w", "1a 2b< 3c*"], Ok(b)),
             ("an undo whose command has failed", &["1a 2b!r 3c<w", "1a 2b!r 3c<w"], Ok(b)),

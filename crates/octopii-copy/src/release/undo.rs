@@ -21,6 +21,8 @@ const STOPPED: &str = "stopped; no host has switched in this run";
 
 const CHOOSE: &str = "choose a digest from `octopii release status`, and pass it with --to";
 
+const WITHOUT_HOST: &str = "leave this host out and send it the earlier build";
+
 /// What `release status` shows.
 pub struct FleetStatus {
     /// The hosts that have answered, in the order of the command.
@@ -156,15 +158,13 @@ async fn find_intact(
     host: &HostStatus,
     content: Content,
 ) -> Result<HostVersion, Status> {
-    if let Some(version) = client.find(host.addr, content).await? {
-        return Ok(HostVersion { version, content });
-    }
     let digest = short_digest(&content);
-    let problem = match host.state.versions.iter().find(|kept| kept.content == content) {
-        Some(kept) => format!("its version {} ({digest}) is damaged", kept.version),
-        None => format!("has no version with the digest {digest}"),
+    let problem = match client.find(host.addr, content).await? {
+        Ok(Some(version)) => return Ok(HostVersion { version, content }),
+        Ok(None) => format!("has no version with the digest {digest}"),
+        Err(damage) => format!("its version {digest} is damaged ({damage})"),
     };
-    Err(Status::new(Code::NotFound, format!("{problem}: send that build again, or {CHOOSE}")))
+    Err(Status::new(Code::NotFound, format!("{problem}: {WITHOUT_HOST}, or {CHOOSE}")))
 }
 
 /// Returns the content that all hosts should run, or the reason why there is none.
@@ -179,8 +179,7 @@ fn find_target(hosts: &[HostStatus], to: Option<&VersionName>) -> Result<Content
     let named = to.map(VersionName::to_string).unwrap_or_default();
     found.map_err(|refusal| match refusal {
         NoTarget::AlreadyUndone { left: Some(left) } => format!(
-            "the hosts have been rolled back already: to return to the withdrawn version, pass \
-             `--to {}`, or {CHOOSE}",
+            "the hosts have been rolled back already, from {}: for another version, {CHOOSE}",
             short_digest(&left)
         ),
         NoTarget::AlreadyUndone { left: None } => {
@@ -191,8 +190,7 @@ fn find_target(hosts: &[HostStatus], to: Option<&VersionName>) -> Result<Content
             short_digest(&content)
         ),
         NoTarget::Withdrawn(at, content) => format!(
-            "the previous version of {} has been withdrawn: to return to it, pass `--to {}`, or \
-             {CHOOSE}",
+            "the previous version of {} ({}) has been withdrawn: {CHOOSE}",
             host(at),
             short_digest(&content)
         ),
@@ -202,7 +200,7 @@ fn find_target(hosts: &[HostStatus], to: Option<&VersionName>) -> Result<Content
             host(at)
         ),
         NoTarget::NoPrevious(at) => {
-            format!("{} has no previous version: send the earlier build, or {CHOOSE}", host(at))
+            format!("{} has no previous version: {WITHOUT_HOST}, or {CHOOSE}", host(at))
         }
         NoTarget::Disagreement => {
             format!("the hosts disagree about the previous version: {CHOOSE}")

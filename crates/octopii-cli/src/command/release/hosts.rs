@@ -108,8 +108,6 @@ fn summary(state: &HostState) -> String {
         ", but it is missing or damaged"
     } else if !state.is_ready {
         ", but its command has not succeeded"
-    } else if state.has_used_hook {
-        ", and its command has succeeded"
     } else {
         ""
     };

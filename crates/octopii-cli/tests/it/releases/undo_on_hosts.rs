@@ -70,7 +70,7 @@ fn undo_needs_no_build_and_returns_to_the_withdrawn_version_only_by_name() {
     let fleet = Fleet::new(&["one", "two", "bad"]);
     fs::remove_dir_all(fleet.0.path().join("build")).unwrap();
     let status = succeeded(&fleet.run(&format!("release status {ALL}")));
-    assert_eq!(status.matches("version 3 is current, and its command has succeeded").count(), 3);
+    assert_eq!(status.matches("version 3 is current\n").count(), 3);
     let marked = format!("{}  1      3 B   kept, target of undo", fleet.digest(2));
     assert_eq!(status.matches(&marked).count(), 3, "{status}");
 
@@ -84,7 +84,7 @@ fn undo_needs_no_build_and_returns_to_the_withdrawn_version_only_by_name() {
     assert_eq!(fleet.pages(), ["two"; 3]);
 
     let bad = fleet.digest(3);
-    failed(&fleet.undo(ALL), 1, &format!("withdrawn version, pass `--to {bad}`"));
+    failed(&fleet.undo(ALL), 1, &format!("rolled back already, from {bad}"));
     let again = succeeded(&fleet.undo(&format!("{ALL} --to 2")));
     assert_eq!(again.matches("so no command was run there").count(), 3);
     assert_eq!(fleet.runs(), ["one two bad two"; 3]);
@@ -92,7 +92,7 @@ fn undo_needs_no_build_and_returns_to_the_withdrawn_version_only_by_name() {
     assert_eq!(fleet.pages(), ["bad"; 3]);
 
     // The text of the command can contain secrets.
-    let record = fs::read(fleet.path("web1/site/deployments")).unwrap();
+    let record = fs::read(fleet.path("web1/site/.octopii-deployments")).unwrap();
     assert!(!String::from_utf8_lossy(&record).contains("runs"));
 }
 
@@ -157,6 +157,53 @@ fn a_repeated_undo_completes_the_first_one() {
 }
 
 #[test]
+fn a_repair_of_the_current_version_keeps_the_way_back() {
+    let fleet = Fleet::new(&["one", "bad"]);
+    fs::remove_file(fleet.path("web1/site/current/page")).unwrap();
+    succeeded(&fleet.send("bad", ALL));
+    assert_eq!(first(&fleet.run("release status web1:site --json"))["current"], 3);
+    succeeded(&fleet.undo(ALL));
+    assert_eq!(fleet.pages(), ["one"; 3]);
+}
+
+#[test]
+fn a_forgotten_command_gets_a_warning_and_runs_when_the_deployment_is_repeated() {
+    let fleet = Fleet::new(&["one"]);
+    build(&fleet.0, "two");
+    let forgotten = fleet.run("send --release build web1:site");
+    succeeded(&forgotten);
+    assert!(stderr(&forgotten).contains("has no --exec-after"), "{}", stderr(&forgotten));
+    for _ in 0..2 {
+        succeeded(&fleet.send("two", "web1:site"));
+    }
+    assert_eq!(fleet.runs()[0], "one two");
+}
+
+#[test]
+fn a_failed_deployment_never_returns_to_a_withdrawn_version() {
+    let fleet = Fleet::new(&["one", "bad"]);
+    fs::write(fleet.path("web1/broken"), "").unwrap();
+    failed(&fleet.undo("web1:site"), 1, "repeat the command");
+    fs::remove_file(fleet.path("web1/broken")).unwrap();
+    assert!(!fleet.send("web1", "web1:site --undo-on-failure").status.success());
+    assert_eq!(fleet.pages()[0], "one");
+}
+
+#[test]
+fn neither_an_abandoned_upload_nor_an_unwritable_record_prevents_an_undo() {
+    let fleet = Fleet::new(&["one", "two"]);
+    failed(&fleet.send("web1", &format!("{ALL} --batch 1")), 1, "2 have not switched");
+    succeeded(&fleet.send("two", ALL));
+    succeeded(&fleet.undo("web2:site"));
+
+    let record = fleet.path("web3/site/.octopii-deployments");
+    fs::remove_file(&record).unwrap();
+    fs::create_dir(record).unwrap();
+    succeeded(&fleet.undo("web3:site --to 1"));
+    assert_eq!(fleet.pages(), ["two", "one", "one"]);
+}
+
+#[test]
 fn no_host_switches_unless_all_have_the_same_intact_target() {
     let fleet = Fleet::new(&["one"]);
     succeeded(&fleet.send("two", "web1:site web2:site"));
@@ -176,7 +223,8 @@ fn no_host_switches_unless_all_have_the_same_intact_target() {
     fs::remove_file(fleet.path("web2/site/versions/1/files/page")).unwrap();
     let damaged = fleet.undo(&format!("{ALL} --to 1"));
     failed(&damaged, 1, "no host has switched");
-    assert!(stdout(&damaged).contains("is damaged"), "{}", stdout(&damaged));
+    let error = stdout(&damaged);
+    assert!(error.contains("is damaged") && error.contains("page"), "{error}");
     assert_eq!(fleet.pages(), ["bad"; 3]);
 }
 
@@ -184,7 +232,7 @@ fn no_host_switches_unless_all_have_the_same_intact_target() {
 fn undo_works_without_a_record_and_says_that_it_runs_no_command() {
     // 0.1.6 writes the same directory, except for this file.
     let fleet = Fleet::new(&["one", "bad"]);
-    fs::remove_file(fleet.path("web1/site/deployments")).unwrap();
+    fs::remove_file(fleet.path("web1/site/.octopii-deployments")).unwrap();
     // Earlier releases have not even recorded the last good version.
     crate::fixture::unpack("data-dir-4", &fleet.path("web2"));
     for line in ["release undo web1:site", "release undo web2:sent --to 1"] {

@@ -37,9 +37,14 @@ impl HostClient {
         self.ask(host, || self.node.rpc().call(host, STATE, &locks, LOOK_TIMEOUT)).await
     }
 
-    /// Returns the number of a version with this content whose files are all in place.
+    /// Returns the number of a version with this content whose files are all in place, or else the
+    /// damage of one.
     #[compile_once]
-    pub async fn find(&self, host: SocketAddr, content: Content) -> Result<Option<u64>, Status> {
+    pub async fn find(
+        &self,
+        host: SocketAddr,
+        content: Content,
+    ) -> Result<Result<Option<u64>, String>, Status> {
         self.ask(host, || self.node.rpc().call(host, FIND, &content, LOOK_TIMEOUT)).await
     }
 

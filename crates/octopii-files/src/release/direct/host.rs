@@ -14,7 +14,7 @@ use super::protocol::{
     FIND, Found, HostState, HostVersion, LOOK, NAME, RECEIVE, STATE, SWITCH, SwitchKind,
     SwitchOrder,
 };
-use super::record::DeploymentRecord;
+use super::record::{DeploymentRecord, Step};
 use crate::node::FileNode;
 use crate::release::exchange::call::{TransferCallResponses, done, respond};
 use crate::release::exchange::transfers::{ReleaseTransfers, label};
@@ -24,6 +24,9 @@ use crate::release::local::manifest::{VerifyDepth, summarize};
 use crate::release::local::removal::whole_size;
 use crate::release::local::repository::installed;
 use crate::release::local::site::{DeploySite, VersionRetention};
+
+const NO_HOOK: &str = "unlike the previous deployment, this one has no --exec-after: if a service must \
+    be restarted, repeat the command with it";
 
 struct DirectReleaseHost {
     node: Arc<OnceLock<FileNode>>,
@@ -118,9 +121,9 @@ impl DirectReleaseHost {
         let site = self.create(transfers).await?;
         let look = move |site: &DeploySite| {
             let versions = site.repository.versions()?;
-            let equal = find_intact(site, &versions, &content);
-            let offered = equal.filter(|version| site.current() != Some(*version));
-            DeploymentRecord::update(site, |record| record.offered = offered)?;
+            let equal = find_intact(site, &versions, &content).and_then(Result::ok);
+            let offered = equal.map(|to| Step { from: site.current(), to });
+            DeploymentRecord::update(site, |record| record.offered = offered);
             Ok(Found { highest: versions.last().copied().unwrap_or(0), equal })
         };
         transfers.blocking(site, look).await
@@ -130,11 +133,13 @@ impl DirectReleaseHost {
         self: Arc<Self>,
         context: Context,
         content: Content,
-    ) -> Result<Option<u64>, Status> {
+    ) -> Result<Result<Option<u64>, String>, Status> {
         let transfers = self.admit(&context)?;
         let site = self.open(transfers).await?;
-        let find =
-            move |site: &DeploySite| Ok(find_intact(site, &site.repository.versions()?, &content));
+        let find = move |site: &DeploySite| {
+            let found = find_intact(site, &site.repository.versions()?, &content);
+            Ok(found.transpose().map_err(|error| error.message))
+        };
         transfers.blocking(site, find).await
     }
 
@@ -217,10 +222,22 @@ impl DirectReleaseHost {
         let linked = transfers.blocking(&site, DeploySite::current).await;
         let switch = move |site: &DeploySite| {
             site.repository.adopt(version, &content, VerifyDepth::Quick)?;
-            DeploymentRecord::update(site, |record| record.begin(&order, linked))?;
-            site.switch(version, 0)
+            // A repair of the good version must not take the place of the one before it.
+            let last_good = site.last_good().and_then(|good| read_version(site, good));
+            let is_repair = last_good.is_some_and(|good| good.content == content);
+            let previous = site.good_before().filter(|_| is_repair);
+
+            DeploymentRecord::update(site, |record| {
+                if record.has_used_hook && !record.has_skipped_hook && !order.has_hook {
+                    tracing::warn!("{NO_HOOK}");
+                }
+                record.begin(&order, linked);
+            });
+            site.switch(version, 0)?;
+            DeploymentRecord::update(site, |record| record.arrive(version));
+            Ok::<_, ReleaseDiskError>(previous)
         };
-        transfers.blocking(&site, switch).await?;
+        let previous = transfers.blocking(&site, switch).await?;
 
         if let Err(why) = (self.exec)(Installed::new(&site.repository, version)).await {
             let state = if linked == Some(version) { "keeps its version" } else { "has switched" };
@@ -230,10 +247,8 @@ impl DirectReleaseHost {
 
         let confirm = move |site: &DeploySite| {
             site.update(|state| state.announced = Some(version))?;
-            DeploymentRecord::update(site, |record| {
-                record.unconfirmed = None;
-                record.offered = None;
-            })
+            DeploymentRecord::update(site, |record| record.unconfirmed = None);
+            previous.map_or(Ok(()), |previous| site.set_good_before(previous))
         };
         transfers.blocking(&site, confirm).await?;
 
@@ -260,7 +275,7 @@ fn is_due(site: &DeploySite, order: &SwitchOrder) -> Result<bool, Status> {
             Code::FailedPrecondition,
             "has started the command after the switch, but that command has not succeeded",
         )),
-        _ => Ok(!is_done),
+        _ => Ok(!is_done || (order.has_hook && record.has_skipped_hook)),
     }
 }
 
@@ -268,13 +283,23 @@ fn is_ready(site: &DeploySite, record: &DeploymentRecord, version: u64) -> bool 
     site.state().announced == Some(version) && record.unconfirmed != Some(version)
 }
 
-/// Returns an intact one of the `versions` with this content, preferably the current one.
-fn find_intact(site: &DeploySite, versions: &[u64], content: &Content) -> Option<u64> {
-    let is_equal = |version: &u64| {
-        read_version(site, *version).is_some_and(|kept| kept.content == *content)
-            && site.repository.verify(&installed(*version), content, VerifyDepth::Quick).is_ok()
-    };
-    site.current().into_iter().chain(versions.iter().rev().copied()).find(is_equal)
+/// Returns an intact one of the `versions` with this content, preferably the current one. If all of
+/// them are damaged, returns the damage of one.
+fn find_intact(
+    site: &DeploySite,
+    versions: &[u64],
+    content: &Content,
+) -> Option<Result<u64, ReleaseDiskError>> {
+    let mut damage = None;
+    for version in site.current().into_iter().chain(versions.iter().rev().copied()) {
+        if read_version(site, version).is_some_and(|kept| kept.content == *content) {
+            match site.repository.verify(&installed(version), content, VerifyDepth::Quick) {
+                Ok(_) => return Some(Ok(version)),
+                Err(error) => damage = Some(Err(error)),
+            }
+        }
+    }
+    damage
 }
 
 fn read_version(site: &DeploySite, version: u64) -> Option<HostVersion> {
@@ -287,14 +312,15 @@ fn describe(site: &DeploySite) -> Result<HostState, ReleaseDiskError> {
     let numbers = site.repository.versions()?;
     let linked = site.current();
 
-    let offered = record.offered.filter(|version| Some(*version) != linked);
     let is_unused = |version: &u64| Some(*version) > linked && !site.has_served(*version);
+    let offered = record.offered.and_then(|offered| offered.target(linked));
+    let latest = offered.or(numbers.last().copied().filter(is_unused));
     let mut state = HostState {
         versions: numbers.iter().filter_map(|version| read_version(site, *version)).collect(),
         linked,
         is_ready: linked.is_some_and(|version| is_ready(site, &record, version)),
         last_good: Vec::new(),
-        waiting: offered.or(numbers.last().copied().filter(is_unused)),
+        waiting: latest.filter(|version| Some(*version) != linked),
         rollback_target: record.rollback_target(linked),
         withdrawn: record.withdrawn,
         has_used_hook: record.has_used_hook,

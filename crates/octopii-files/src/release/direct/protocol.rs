@@ -11,7 +11,7 @@ pub(super) const RECEIVE: &str = "release.receive";
 pub(super) const SWITCH: &str = "release.switch";
 /// Whether to lock the directory → [`HostState`].
 pub(super) const STATE: &str = "release.state";
-/// [`Content`] → an intact version with that content, if there is one.
+/// [`Content`] → an intact version with that content, if there is one, or else its damage.
 pub(super) const FIND: &str = "release.find";
 
 /// The name of every release without a cluster. No release of a cluster can have it.

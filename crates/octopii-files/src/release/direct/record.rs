@@ -6,30 +6,32 @@
 use serde::{Deserialize, Serialize};
 
 use super::protocol::{SwitchKind, SwitchOrder};
-use crate::release::local::error::{DiskErrorCause, ReleaseDiskError};
 use crate::release::local::site::DeploySite;
 
-const FILE: &str = "deployments";
+const FILE: &str = ".octopii-deployments";
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct DeploymentRecord {
     pub(super) has_used_hook: bool,
-    /// A kept version that the latest deployment has brought again, until the link moves.
-    pub(super) offered: Option<u64>,
+    /// The version of the latest deployment, unless that was a new one and has not become current.
+    pub(super) offered: Option<Step>,
     /// The latest switch, if it was a rollback.
-    rollback: Option<Rollback>,
+    rollback: Option<Step>,
     pub(super) withdrawn: Vec<u64>,
     /// The `run` of the latest [`SwitchKind::Force`].
     pub(super) forced_run: Option<u64>,
-    /// A version whose forced command has not succeeded. Clearing `announced` instead would
+    /// A version whose repeated command has not succeeded. Clearing `announced` instead would
     /// overwrite the previous good version.
     pub(super) unconfirmed: Option<u64>,
+    /// Whether the latest switch has come without a command, unlike an earlier one.
+    pub(super) has_skipped_hook: bool,
 }
 
+/// A move of the link. Once it is made, `from` equals `to`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-struct Rollback {
-    from: Option<u64>,
-    to: u64,
+pub(super) struct Step {
+    pub(super) from: Option<u64>,
+    pub(super) to: u64,
 }
 
 impl DeploymentRecord {
@@ -44,25 +46,18 @@ impl DeploymentRecord {
         }
     }
 
-    /// Changes the record durably. A full disk is no error, because it must not prevent a rollback.
-    pub(super) fn update(
-        site: &DeploySite,
-        change: impl FnOnce(&mut Self),
-    ) -> Result<(), ReleaseDiskError> {
+    /// Changes the record durably. A failure is only logged, because it must not prevent a rollback.
+    pub(super) fn update(site: &DeploySite, change: impl FnOnce(&mut Self)) {
         let before = Self::load(site);
         let mut record = before.clone();
         change(&mut record);
         if record == before {
-            return Ok(());
+            return;
         }
 
         record.withdrawn.retain(|version| site.repository.has(*version));
-        match site.with_reserve(|| site.repository.store(FILE, &record)) {
-            Err(error) if error.cause == DiskErrorCause::Full => {
-                tracing::warn!("cannot record the deployment: {}", error.message);
-                Ok(())
-            }
-            stored => stored,
+        if let Err(error) = site.with_reserve(|| site.repository.store(FILE, &record)) {
+            tracing::warn!("cannot record the deployment: {}", error.message);
         }
     }
 
@@ -70,26 +65,40 @@ impl DeploymentRecord {
     pub(super) fn begin(&mut self, order: &SwitchOrder, linked: Option<u64>) {
         let to = order.target.version;
         self.has_used_hook |= order.has_hook;
+        self.has_skipped_hook = self.has_used_hook && !order.has_hook;
         if let SwitchKind::Force { run } = order.kind {
             self.forced_run = Some(run);
             self.unconfirmed = Some(to);
         }
         if linked == Some(to) {
+            self.unconfirmed = Some(to);
             return;
         }
 
         self.rollback = None;
         self.withdrawn.retain(|version| *version != to && Some(*version) != linked);
         if order.kind == SwitchKind::Rollback {
-            self.rollback = Some(Rollback { from: linked, to });
+            self.rollback = Some(Step { from: linked, to });
             self.withdrawn.extend(linked);
         }
     }
 
-    /// Returns the target of the latest rollback, unless 0.1.6 or an operator has since moved the
-    /// link elsewhere.
+    /// Records that the link has moved `to` a version.
+    pub(super) fn arrive(&mut self, to: u64) {
+        let made = Step { from: Some(to), to };
+        self.offered = Some(made);
+        self.rollback = self.rollback.filter(|rollback| rollback.to == to).and(Some(made));
+    }
+
+    /// Returns the target of the latest rollback.
     pub(super) fn rollback_target(&self, linked: Option<u64>) -> Option<u64> {
-        let Rollback { from, to } = self.rollback?;
-        (linked == from || linked == Some(to)).then_some(to)
+        self.rollback?.target(linked)
+    }
+}
+
+impl Step {
+    /// Returns `None` if 0.1.6 or an operator has since moved the link elsewhere.
+    pub(super) fn target(self, linked: Option<u64>) -> Option<u64> {
+        (linked == self.from || linked == Some(self.to)).then_some(self.to)
     }
 }
