@@ -96,7 +96,7 @@ class _Waiter:
         self._check()
         is_working = self._nodes.served > self._start
         if not _left(self._end):
-            if is_working and self._end > self._start:
+            if is_working and not self._nodes.outage and self._end > self._start:
                 raise LockHeld(f"other tasks wait for the lock {self._name!r}: increase `wait`")
             raise TimeoutError
 
