@@ -111,7 +111,9 @@ fn rollback_target(host: &HostState) -> Option<Content> {
 }
 
 fn previous(host: &HostState) -> Option<HostVersion> {
-    host.way_back_from(host.linked?).filter(|previous| !runs(host, &previous.content))
+    host.linked?;
+    let current = host.current().map(|current| current.content);
+    host.last_good.iter().copied().find(|good| Some(good.content) != current)
 }
 
 /// A higher number shows a rollback without a record: by 0.1.6, or by sending the earlier build.
@@ -234,6 +236,7 @@ mod tests {
             ("the canary is left out", &["1a< 2b* 3c+", "1a< 2b* 3c+"], Err(NotDeployed(0, 3))),
             ("the same with a kept build", &["1a+ 2b< 3c*"], Err(NotDeployed(0, 1))),
             ("a failed attempt to send the old build", &["1a<+ 2b*"], Ok(a)),
+            ("a repair whose command has failed", &["2b< 1a< 3b!", "1a< 2b*"], Ok(a)),
             ("the same build twice", &["1a 2b< 3b*"], Err(NoPrevious(0))),
             ("a canary after an abandoned rollout", &["1a< 2bw 3c*", "1a* 2b+"], Ok(a)),
             ("the canary has not moved", &["1a 2b! 3c+", "1a< 2b* 3c+"], Err(NotDeployed(0, 3))),

@@ -194,13 +194,13 @@ fn neither_an_abandoned_upload_nor_an_unwritable_record_prevents_an_undo() {
     let fleet = Fleet::new(&["one", "two"]);
     failed(&fleet.send("web1", &format!("{ALL} --batch 1")), 1, "2 have not switched");
     succeeded(&fleet.send("two", ALL));
-    succeeded(&fleet.undo("web2:site"));
+    succeeded(&fleet.undo("web1:site web2:site"));
 
     let record = fleet.path("web3/site/.octopii-deployments");
     fs::remove_file(&record).unwrap();
     fs::create_dir(record).unwrap();
     succeeded(&fleet.undo("web3:site --to 1"));
-    assert_eq!(fleet.pages(), ["two", "one", "one"]);
+    assert_eq!(fleet.pages(), ["one"; 3]);
 }
 
 #[test]

@@ -222,22 +222,18 @@ impl DirectReleaseHost {
         let linked = transfers.blocking(&site, DeploySite::current).await;
         let switch = move |site: &DeploySite| {
             site.repository.adopt(version, &content, VerifyDepth::Quick)?;
-            // A repair of the good version must not take the place of the one before it.
-            let last_good = site.last_good().and_then(|good| read_version(site, good));
-            let is_repair = last_good.is_some_and(|good| good.content == content);
-            let previous = site.good_before().filter(|_| is_repair);
-
             DeploymentRecord::update(site, |record| {
                 if record.has_used_hook && !record.has_skipped_hook && !order.has_hook {
-                    tracing::warn!("{NO_HOOK}");
+                    tracing::warn!(target: "octopii::advice", "{NO_HOOK}");
                 }
+                record.good = record.good_versions(site);
                 record.begin(&order, linked);
             });
             site.switch(version, 0)?;
             DeploymentRecord::update(site, |record| record.arrive(version));
-            Ok::<_, ReleaseDiskError>(previous)
+            Ok::<_, ReleaseDiskError>(())
         };
-        let previous = transfers.blocking(&site, switch).await?;
+        transfers.blocking(&site, switch).await?;
 
         if let Err(why) = (self.exec)(Installed::new(&site.repository, version)).await {
             let state = if linked == Some(version) { "keeps its version" } else { "has switched" };
@@ -247,13 +243,15 @@ impl DirectReleaseHost {
 
         let confirm = move |site: &DeploySite| {
             site.update(|state| state.announced = Some(version))?;
-            DeploymentRecord::update(site, |record| record.unconfirmed = None);
-            previous.map_or(Ok(()), |previous| site.set_good_before(previous))
+            DeploymentRecord::update(site, |record| record.confirm(version));
+            Ok::<_, ReleaseDiskError>(())
         };
         transfers.blocking(&site, confirm).await?;
 
         let prune = |site: &DeploySite| {
-            site.prune(&VersionRetention { previous: site.good_before(), ..Default::default() })
+            let previous =
+                last_good(site, &DeploymentRecord::load(site)).get(1).map(|it| it.version);
+            site.prune(&VersionRetention { previous, ..Default::default() })
         };
         if let Err(error) = transfers.blocking(&site, prune).await {
             tracing::warn!("cannot remove an old version: {}", error.message);
@@ -307,6 +305,31 @@ fn read_version(site: &DeploySite, version: u64) -> Option<HostVersion> {
     Some(HostVersion { version, content: summarize(&manifest).ok()? })
 }
 
+/// Returns the last good version, and the one with other content before it.
+fn last_good(site: &DeploySite, record: &DeploymentRecord) -> Vec<HostVersion> {
+    let linked = site.current();
+    let mut numbers = record.good_versions(site);
+    if numbers.is_empty() {
+        numbers.extend(linked);
+    }
+
+    let mut good: Vec<HostVersion> = Vec::new();
+    for version in numbers {
+        match read_version(site, version) {
+            // The later one is a repair.
+            Some(kept) if good.last().is_some_and(|later| later.content == kept.content) => {}
+            Some(kept) => good.push(kept),
+            // The last good version can be the very one that somebody has damaged.
+            None if Some(version) == linked => {}
+            None => break,
+        }
+        if good.len() == 2 {
+            break;
+        }
+    }
+    good
+}
+
 fn describe(site: &DeploySite) -> Result<HostState, ReleaseDiskError> {
     let record = DeploymentRecord::load(site);
     let numbers = site.repository.versions()?;
@@ -315,20 +338,14 @@ fn describe(site: &DeploySite) -> Result<HostState, ReleaseDiskError> {
     let is_unused = |version: &u64| Some(*version) > linked && !site.has_served(*version);
     let offered = record.offered.and_then(|offered| offered.target(linked));
     let latest = offered.or(numbers.last().copied().filter(is_unused));
-    let mut state = HostState {
+    Ok(HostState {
         versions: numbers.iter().filter_map(|version| read_version(site, *version)).collect(),
         linked,
         is_ready: linked.is_some_and(|version| is_ready(site, &record, version)),
-        last_good: Vec::new(),
+        last_good: last_good(site, &record),
         waiting: latest.filter(|version| Some(*version) != linked),
         rollback_target: record.rollback_target(linked),
         withdrawn: record.withdrawn,
         has_used_hook: record.has_used_hook,
-    };
-
-    // The last good version can be the very one that somebody has damaged.
-    let good = site.last_good().or(linked).into_iter().chain(site.good_before());
-    let good = good.filter(|version| Some(*version) != linked || state.current().is_some());
-    state.last_good = good.map_while(|version| state.get(version)).collect();
-    Ok(state)
+    })
 }

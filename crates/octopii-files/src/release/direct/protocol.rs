@@ -68,7 +68,7 @@ pub struct HostState {
     pub linked: Option<u64>,
     /// Whether the command for `linked` has succeeded.
     pub is_ready: bool,
-    /// Its last good version and the one before it, as far as it has them.
+    /// Its last good version and the one with other content before it, as far as it has them.
     pub last_good: Vec<HostVersion>,
     /// The version that the latest deployment has brought, if the host has not switched to it.
     pub waiting: Option<u64>,
@@ -92,8 +92,7 @@ impl HostState {
         self.get(self.linked?)
     }
 
-    /// Returns the last good version other than `version`. Every rollback from `version` leads
-    /// there, unless the user names a target.
+    /// Returns the last good version other than `version`.
     pub fn way_back_from(&self, version: u64) -> Option<HostVersion> {
         self.last_good.iter().copied().find(|good| good.version != version)
     }

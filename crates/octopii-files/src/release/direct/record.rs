@@ -10,6 +10,8 @@ use crate::release::local::site::DeploySite;
 
 const FILE: &str = ".octopii-deployments";
 
+const GOOD_VERSIONS: usize = 8;
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct DeploymentRecord {
     pub(super) has_used_hook: bool,
@@ -25,6 +27,9 @@ pub(super) struct DeploymentRecord {
     pub(super) unconfirmed: Option<u64>,
     /// Whether the latest switch has come without a command, unlike an earlier one.
     pub(super) has_skipped_hook: bool,
+    /// The versions whose commands have succeeded, the latest first. The site remembers only two,
+    /// and loses the earlier one as soon as another switch begins.
+    pub(super) good: Vec<u64>,
 }
 
 /// A move of the link. Once it is made, `from` equals `to`.
@@ -40,7 +45,7 @@ impl DeploymentRecord {
         match site.repository.load(FILE) {
             Ok(record) => record.unwrap_or_default(),
             Err(error) => {
-                tracing::warn!("{}", error.message);
+                tracing::warn!(target: "octopii::advice", "{}", error.message);
                 Self { has_used_hook: true, ..Self::default() }
             }
         }
@@ -57,7 +62,7 @@ impl DeploymentRecord {
 
         record.withdrawn.retain(|version| site.repository.has(*version));
         if let Err(error) = site.with_reserve(|| site.repository.store(FILE, &record)) {
-            tracing::warn!("cannot record the deployment: {}", error.message);
+            tracing::warn!(target: "octopii::advice", "cannot record the deployment: {}", error.message);
         }
     }
 
@@ -88,6 +93,23 @@ impl DeploymentRecord {
         let made = Step { from: Some(to), to };
         self.offered = Some(made);
         self.rollback = self.rollback.filter(|rollback| rollback.to == to).and(Some(made));
+    }
+
+    /// Records that the command for a version has succeeded.
+    pub(super) fn confirm(&mut self, version: u64) {
+        self.unconfirmed = None;
+        self.good.retain(|good| *good != version);
+        self.good.insert(0, version);
+        self.good.truncate(GOOD_VERSIONS);
+    }
+
+    /// Returns the good versions, the latest first. If the record has missed a deployment, only the
+    /// `site` knows them.
+    pub(super) fn good_versions(&self, site: &DeploySite) -> Vec<u64> {
+        if self.good.first().copied() == site.last_good() {
+            return self.good.clone();
+        }
+        site.last_good().into_iter().chain(site.good_before()).collect()
     }
 
     /// Returns the target of the latest rollback.

@@ -320,17 +320,6 @@ impl DeploySite {
         good.filter(|good| self.last_good() != Some(*good))
     }
 
-    /// Changes what [`good_before`](Self::good_before) returns. The command for the current version
-    /// must have succeeded.
-    pub(crate) fn set_good_before(&self, version: u64) -> Result<(), ReleaseDiskError> {
-        let _updating = self.updating.lock();
-        if self.good_before() != Some(version) {
-            self.with_reserve(|| self.repository.store(GOOD, &version))?;
-            *self.good.lock() = Some(version);
-        }
-        Ok(())
-    }
-
     /// Returns whether the link has recently led to a version. Does not block.
     pub fn has_served(&self, version: u64) -> bool {
         self.state.lock().history.iter().any(|(served, _)| *served == version)
