@@ -1,6 +1,7 @@
 //! Watches of a directory in which disks come and go, and releases on an overlay.
 
 use super::*;
+use crate::kv::Store;
 
 /// Keeps `$copy` in sync with `$data`, in the direction of `$1`.
 const SCRIPT: &str = r#"
@@ -58,19 +59,24 @@ fn a_watch_follows_mounts_and_keeps_the_files_of_a_missing_disk() {
 #[ignore = "needs namespaces: just system-tests"]
 fn version_from_the_image_of_a_container_is_removed() {
     const SCRIPT: &str = r#"
-        export PATH="$PWD/bin:$PATH" OCTOPII_SSH='sh login'
-        publish() { echo "$1" >site/index.html; octopii send --release --keep 1 site "web1:$2/app"; }
-        mkdir disk; mount -t tmpfs disk disk; mkdir disk/image disk/upper disk/work container
-        publish first "$PWD/disk/image"
+        export PATH="${0%/*}:$PATH"
+        await() { for _ in $(seq 600); do "$@" && return; sleep .1; done; cat log; exit 1; }
+        publish() { echo "$1" >site/index.html; octopii release put --timeout 60s app site; }
+        mkdir site disk; mount -t tmpfs disk disk; mkdir disk/image disk/upper disk/work container
+        publish first
+        octopii release follow --once app disk/image/app
         first=$(ls disk/image/app/versions)
 
         layers=lowerdir=disk/image,upperdir=disk/upper,workdir=disk/work
         mount -t overlay -o $layers,redirect_dir=off none container
-        for text in second third fourth; do publish $text "$PWD/container"; done
-        grep fourth container/app/current/index.html
-        test ! -e container/app/versions/$first
+        octopii release follow --keep 1 app container/app >log 2>&1 &
+        publish second
+        await grep -q second container/app/current/index.html
+        await test ! -e container/app/versions/$first
     "#;
-    let scene = Scene::new(&["web1"]);
-    let isolated = ["--mount", "sh", "-exc", SCRIPT];
-    succeeded(&scene.home.program("unshare", &isolated).output().unwrap());
+    let store = Store::start();
+    let isolated = ["--mount", "--pid", "--fork", "--mount-proc", "sh", "-exc", SCRIPT];
+    let mut script = store.home.program("unshare", &isolated);
+    script.arg(env!("CARGO_BIN_EXE_octopii")).env("OCTOPII_NODES", &store.address);
+    succeeded(&script.output().unwrap());
 }
