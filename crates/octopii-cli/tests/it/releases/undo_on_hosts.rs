@@ -162,6 +162,8 @@ fn a_repair_of_the_current_version_keeps_the_way_back() {
     fs::remove_file(fleet.path("web1/site/current/page")).unwrap();
     succeeded(&fleet.send("bad", ALL));
     assert_eq!(first(&fleet.run("release status web1:site --json"))["current"], 3);
+    // As when the damaged copy is pruned.
+    fs::remove_file(fleet.path("web1/site/versions/2/manifest")).unwrap();
     succeeded(&fleet.undo(ALL));
     assert_eq!(fleet.pages(), ["one"; 3]);
 }

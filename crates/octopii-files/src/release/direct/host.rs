@@ -243,7 +243,12 @@ impl DirectReleaseHost {
 
         let confirm = move |site: &DeploySite| {
             site.update(|state| state.announced = Some(version))?;
-            DeploymentRecord::update(site, |record| record.confirm(version));
+            DeploymentRecord::update(site, |record| {
+                // A repair replaces its damaged copy, which would leave a gap once it is pruned.
+                let is_copy = |kept: HostVersion| kept.content == content;
+                record.good.retain(|good| !read_version(site, *good).is_some_and(is_copy));
+                record.confirm(version);
+            });
             Ok::<_, ReleaseDiskError>(())
         };
         transfers.blocking(&site, confirm).await?;
