@@ -19,9 +19,9 @@ pub enum JobError {
 /// The state of the hosts after a rollout has halted.
 #[derive(Debug)]
 pub struct HaltedRollout {
-    /// Number of hosts whose switch has failed.
+    /// Number of hosts that have failed to switch.
     pub failed: usize,
-    /// Number of hosts whose turn has not come.
+    /// Number of hosts that still wait for their batch.
     pub waiting: usize,
     /// All hosts.
     pub hosts: Vec<String>,
@@ -32,7 +32,7 @@ pub struct HaltedRollout {
 /// The state of the hosts after a rollback.
 #[derive(Debug)]
 pub struct FailedRollout {
-    /// Number of hosts whose switch has failed.
+    /// Number of hosts that have failed to switch.
     pub failed: usize,
     /// Number of all hosts.
     pub hosts: usize,

@@ -62,8 +62,8 @@ pub(super) fn choose(hosts: &[&HostState]) -> Result<Content, NoTarget> {
             let left = hosts.iter().find_map(|host| host.get(*host.withdrawn.last()?));
             return Err(NoTarget::AlreadyUndone { left: left.map(|left| left.content) });
         }
-        // A rollback that has begun has its target, whatever else the hosts have received. So has a
-        // deployment that has left some hosts out.
+        // If a host already runs the target, or has begun a rollback to it, the target is clear.
+        // An abandoned upload then does not matter.
         if hosts.iter().any(|host| rollback_target(host) == Some(target) || runs(host, &target)) {
             return Ok(target);
         }

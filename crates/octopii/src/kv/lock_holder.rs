@@ -1,4 +1,4 @@
-//! Who holds a lock, for those who do not want it.
+//! Reads and follows the holder of a lock, without joining its queue.
 
 use octopii_macros::compile_once;
 use octopii_raft::KvEntry;

@@ -21,7 +21,7 @@ use super::{nested_query_status, query_status, require_administrator};
 pub(crate) const LIST: &str = "octopii.list_keys";
 /// Like [`LIST`], for a range and a maximum number of keys.
 pub(crate) const LIST_FIRST: &str = "octopii.list_first_keys";
-/// Metadata of a list whose caller needs no values. A node of 0.1.6 sends them anyway.
+/// Metadata that asks for a list without values. A node of 0.1.6 sends them anyway.
 pub(crate) const KEYS_ONLY: &str = "keys-only";
 /// Polls for the changes of one watch.
 pub(crate) const WATCH: &str = "octopii.watch_keys";

@@ -37,8 +37,8 @@ impl HostClient {
         self.ask(host, || self.node.rpc().call(host, STATE, &locks, LOOK_TIMEOUT)).await
     }
 
-    /// Returns the number of a version with this content whose files are all in place, or else the
-    /// damage of one.
+    /// Returns the number of an intact version with this content. If the host has only damaged
+    /// copies, the inner error describes the damage.
     #[compile_once]
     pub async fn find(
         &self,

@@ -27,7 +27,7 @@ pub(super) struct DeploymentRecord {
     pub(super) unconfirmed: Option<u64>,
     /// Whether the latest switch has come without a command, unlike an earlier one.
     pub(super) has_skipped_hook: bool,
-    /// The versions whose commands have succeeded, the latest first. The site remembers only two,
+    /// The versions with a successful command, the latest first. The site remembers only two,
     /// and loses the earlier one as soon as another switch begins.
     pub(super) good: Vec<u64>,
 }
