@@ -136,7 +136,9 @@ class AsyncNodes:
         try:
             async with self.connections.turn(lane, patience):
                 left = max(time_left(), min(limit, _CHECK_PERIOD))
-                return await self._request(method, path, repeat, read, left, attempts, **options)
+                return await self._request(
+                    method, path, repeat, read, limit, left, attempts, **options
+                )
         finally:
             for attempt in attempts.values():
                 attempt.abandon(httpx.Response.aclose)
@@ -147,6 +149,7 @@ class AsyncNodes:
         path: str,
         repeat: Repeat,
         read: Callable[[httpx.Response], T],
+        limit: float,
         timeout: float,
         attempts: _Attempts,
         *,
@@ -159,6 +162,8 @@ class AsyncNodes:
         check: Callable[[], None] | None = None,
     ) -> T:
         """Returns what `read` makes of a successful response. It must close a stream of events.
+
+        `timeout` is the rest of the caller's `limit`, which the error names.
 
         `wait` is the time for which a healthy node may hold the request, in seconds. With
         `needs_start`, it does not extend the search for such a node. A function as `body` runs for
@@ -238,7 +243,7 @@ class AsyncNodes:
                 "the request may have taken effect: check whether it did before you retry "
                 f"({reasons})"
             )
-        raise Unavailable(f"no node could serve the request within {timeout:.3g} s ({reasons})")
+        raise Unavailable(f"no node could serve the request within {limit:.3g} s ({reasons})")
 
     def leave(self, response: httpx.Response) -> None:
         """Moves on to the next node, after a stream from the current one has failed."""
