@@ -67,7 +67,6 @@ mod clock;
 mod codes;
 mod digest;
 mod directory;
-mod display;
 mod error;
 mod fanout;
 #[cfg(feature = "fuzzing")]
@@ -104,9 +103,10 @@ pub use directory::decode_tree_message;
 pub use directory::{
     ReceivedTree, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy, TreeTerms,
 };
-pub use display::{display_path, display_text};
 pub use error::{FailureCode, Refusal, SourceError, StartError, TransferError};
 pub use id::TransferId;
+#[doc(inline)]
+pub use octopii_vfs::internal::{display_path, display_text};
 pub use plan::exclude::{Depth, Exclude};
 pub use plan::existing::Existing;
 pub use plan::progress::{Phase, Progress, ProgressFn, ProgressStream, TreeProgress};

@@ -9,6 +9,7 @@ pub use crate::content::{
 pub use crate::copy::copy_content;
 pub use crate::descriptors::{lacks_descriptors, open_file_limit};
 pub use crate::dir::{NOTE, UNFINISHED_DIR_MODE};
+pub use crate::display::{display_path, display_text};
 pub use crate::durable::{
     create_dir_all_durable, read_file, read_private_file, write_file_durable,
 };

@@ -21,6 +21,7 @@ mod content;
 mod copy;
 mod descriptors;
 mod dir;
+mod display;
 mod durable;
 mod inode;
 #[doc(hidden)]

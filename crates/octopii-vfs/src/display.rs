@@ -1,4 +1,7 @@
-//! Formatting of names from other nodes for a terminal.
+//! Formatting of names and values from other nodes for a terminal.
+//!
+//! A value can have megabytes. The crates above are optimized for size, and would make several
+//! calls for each byte.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
