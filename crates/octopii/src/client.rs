@@ -31,6 +31,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::commands::CommandKind;
 use self::failover::RetryRule;
 pub use self::member_connections::deny_if_revoked;
 use crate::service::QUERY;
@@ -227,7 +228,7 @@ impl Client {
     /// commands can then fail with [`Code::Unknown`].
     #[compile_once]
     pub async fn propose(&self, command: Bytes) -> Result<Bytes, Status> {
-        self.propose_until(self.executor().deadline(self.timeout), command).await
+        self.propose_as(CommandKind::Bytes, self.executor().deadline(self.timeout), command).await
     }
 
     /// Queries the replicated state machine, linearizably.
@@ -236,7 +237,7 @@ impl Client {
         self.query_until(self.executor().deadline(self.timeout), query).await
     }
 
-    pub(crate) async fn query_until(&self, end: Instant, query: Bytes) -> Result<Bytes, Status> {
+    async fn query_until(&self, end: Instant, query: Bytes) -> Result<Bytes, Status> {
         self.ask_until(end, QUERY, query, RetryRule::ReadOnly).await
     }
 

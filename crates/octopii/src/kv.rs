@@ -193,9 +193,7 @@ impl Kv {
                     consensus.propose(command).await.map_err(|e| explain(consensus, e.into()))
                 }
             },
-            KvBackend::Remote(client) => {
-                client.propose_until(client.check_store().await?, command).await
-            }
+            KvBackend::Remote(client) => client.propose_to_store(command).await,
         }
     }
 
@@ -213,9 +211,7 @@ impl Kv {
                     .await
                     .map_err(|e| explain(consensus, nested_query_status(e)))?
             }
-            KvBackend::Remote(client) => {
-                client.query_until(client.check_store().await?, query).await?
-            }
+            KvBackend::Remote(client) => client.query_store(query).await?,
         })
     }
 }

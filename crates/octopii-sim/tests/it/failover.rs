@@ -261,6 +261,20 @@ fn reject_both_ways(scenario: &mut Scenario, one: &str, other: &str) {
     scenario.reject(other, one);
 }
 
+/// The handshake takes two, the cluster's id one, and the write itself one. The check of the store
+/// shares the fifth with the position of the log.
+#[test]
+fn first_write_of_a_distant_client_takes_five_round_trips() {
+    with_cluster(PacketFaults::default(), |cluster| {
+        let (client, round_trip) = (cluster.start_client(), Duration::from_millis(80));
+        for name in cluster.names {
+            cluster.scenario.set_latency("client", name, round_trip / 2);
+        }
+        let first = cluster.longest_write(&client);
+        assert!(first < 6 * round_trip, "{first:?}");
+    });
+}
+
 #[test]
 fn killed_leader_of_an_idle_cluster_is_replaced_at_once() {
     with_cluster(PacketFaults::default(), |cluster| {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use futures_util::future::try_join;
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use tokio::time::Instant;
 
@@ -36,26 +37,24 @@ pub(super) struct CommittedPosition {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CommandKind {
     Bytes,
+    /// A command of the key-value store, which no other state machine may get.
+    Store,
     /// A command of a `Replicated` type, with the names of its parts.
     Typed,
 }
 
 impl Client {
-    pub(crate) fn propose_until(
-        &self,
-        end: Instant,
-        command: Bytes,
-    ) -> impl Future<Output = Result<Bytes, Status>> {
-        self.propose_as(CommandKind::Bytes, end, command)
-    }
-
     pub(crate) async fn propose_as(
         &self,
         kind: CommandKind,
         end: Instant,
         command: Bytes,
     ) -> Result<Bytes, Status> {
-        let seen = self.position(end).await?;
+        let check =
+            async { if kind == CommandKind::Store { self.check_store(end).await } else { Ok(()) } };
+        // A new client needs a round trip for each.
+        let ((), seen) = try_join(check, self.position(end)).await?;
+
         self.proposer.wait_for_turn(self.executor(), (self.timeout / 2).min(TURN_PATIENCE)).await;
         let mut proposal = self.proposer.open();
         proposal.set_awaited(true);
@@ -95,8 +94,8 @@ impl Client {
     ) -> Result<Bytes, Status> {
         let (method, seen) = match (kind, seen) {
             (CommandKind::Typed, seen) => (PROPOSE_TYPED, seen.unwrap_or(NO_POSITION)),
-            (CommandKind::Bytes, Some(seen)) => (PROPOSE_AFTER, seen),
-            (CommandKind::Bytes, None) => {
+            (CommandKind::Bytes | CommandKind::Store, Some(seen)) => (PROPOSE_AFTER, seen),
+            (CommandKind::Bytes | CommandKind::Store, None) => {
                 return self.ask_until(end, PROPOSE_NUMBERED, numbered, RetryRule::Numbered).await;
             }
         };

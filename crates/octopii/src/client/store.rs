@@ -1,4 +1,4 @@
-//! The requests of a client for the key-value store that are neither commands nor queries.
+//! The requests of a client for the key-value store.
 
 use std::sync::atomic::Ordering;
 
@@ -9,6 +9,7 @@ use octopii_rpc::Status;
 use tokio::time::Instant;
 
 use super::Client;
+use super::commands::CommandKind;
 use super::failover::RetryRule;
 use super::member_connections::deny_if_revoked;
 use crate::service::CHECK_STORE;
@@ -20,15 +21,23 @@ use crate::service::streams::WATCH;
 const RENEWALS_PER_REQUEST: usize = 400;
 
 impl Client {
-    /// Begins a request for the key-value store, and returns its deadline. Fails if the cluster has
-    /// another state machine.
-    pub(crate) async fn check_store(&self) -> Result<Instant, Status> {
+    pub(crate) async fn propose_to_store(&self, command: Bytes) -> Result<Bytes, Status> {
+        self.propose_as(CommandKind::Store, self.executor().deadline(self.timeout), command).await
+    }
+
+    pub(crate) async fn query_store(&self, query: Bytes) -> Result<Bytes, Status> {
         let end = self.executor().deadline(self.timeout);
+        self.check_store(end).await?;
+        self.query_until(end, query).await
+    }
+
+    /// Fails if the cluster has another state machine than the key-value store.
+    pub(super) async fn check_store(&self, end: Instant) -> Result<(), Status> {
         if !self.has_store.load(Ordering::Relaxed) {
             Box::pin(self.ask_until(end, CHECK_STORE, Bytes::new(), RetryRule::ReadOnly)).await?;
             self.has_store.store(true, Ordering::Relaxed);
         }
-        Ok(end)
+        Ok(())
     }
 
     /// Returns whether the leader has renewed each lease in memory.
