@@ -219,8 +219,8 @@ impl InPlaceLayer {
         old: &dyn VfsFile,
         range: Range<u64>,
     ) -> io::Result<()> {
-        let mut wanted = vec![0; PIECE];
-        let mut found = vec![0; PIECE];
+        let mut wanted = buffer_for(&range);
+        let mut found = buffer_for(&range);
         for offset in range.clone().step_by(PIECE) {
             if let Some(pieces) = pieces
                 && pieces.is_kept(offset)?
@@ -249,7 +249,7 @@ impl InPlaceLayer {
     fn append(&self, new: &dyn VfsFile, old: &dyn VfsFile, range: Range<u64>) -> io::Result<()> {
         // The new end of a sparse image must not take its full size.
         let has_holes = old.allocated_bytes()? < range.start;
-        let mut buffer = vec![0; PIECE];
+        let mut buffer = buffer_for(&range);
         for offset in range.clone().step_by(PIECE) {
             let piece = &mut buffer[..(range.end - offset).min(PIECE as u64) as usize];
             new.read_exact_at(piece, offset)?;
@@ -269,6 +269,11 @@ impl InPlaceLayer {
             old.write_all_at(piece, offset)
         }
     }
+}
+
+/// Returns room for the longest piece of `range`. Most files are far smaller than a piece.
+fn buffer_for(range: &Range<u64>) -> Vec<u8> {
+    vec![0; (range.end - range.start).min(PIECE as u64) as usize]
 }
 
 impl vfs::DirLayer for InPlaceLayer {
