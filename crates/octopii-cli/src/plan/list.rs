@@ -18,6 +18,10 @@ use crate::exit::Failure;
 /// Maximum size of a list in bytes.
 const MAX_LIST: usize = 64 << 20;
 
+/// UTF-16 without its mark looks like a list of `find -print0`.
+const HAS_NUL: &str =
+    ". The list was split at its NUL characters: if it is in UTF-16, save it as UTF-8";
+
 /// The lines of a list.
 pub(super) struct PathList {
     file: PathBuf,
@@ -70,7 +74,8 @@ impl PathList {
                 Err(why) => {
                     check_is_text(&self.file, &self.bytes)?;
                     let line = display_path(as_path(&line[..line.len().min(300)]));
-                    return Err(failure(&self.file, format!("line {number}, {line}: {why}")));
+                    let hint = if self.bytes.contains(&0) { HAS_NUL } else { "" };
+                    return Err(failure(&self.file, format!("line {number}, {line}: {why}{hint}")));
                 }
             };
             let is_directory = real.join(&path).is_dir() && !stays_link(&real, &path, links);

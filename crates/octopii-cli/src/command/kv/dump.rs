@@ -43,7 +43,7 @@ pub(super) enum DumpError {
     CutOff { line: usize },
     #[error(
         "{0}: the input must be the output of `octopii kv export`, `consul kv export` or `etcdctl \
-         get -w json`"
+         get -w json`, in UTF-8 or with a byte order mark"
     )]
     Syntax(serde_json::Error),
     /// The parser has stopped at an unacceptable object, or at text that it cannot read.

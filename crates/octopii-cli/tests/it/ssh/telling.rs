@@ -268,6 +268,9 @@ fn lists_and_patterns_mean_the_same_however_they_were_saved() {
         assert!(!output.status.success() && stderr(&output).contains("UTF-16"), "{output:?}");
     }
 
+    let output = scene.line("send site web1:in/ --files-from=list");
+    assert!(!output.status.success() && stderr(&output).contains("UTF-16"), "{output:?}");
+
     scene.put("hosts/web1/short/a", "");
     scene.put("hosts/web1/short/b", "");
     scene.put("list", "a\0b\0");
