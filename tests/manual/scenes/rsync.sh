@@ -5,8 +5,7 @@ touch -d 2020-01-01 dist dist/uploads
 ssh web1 'mkdir -p /srv/www/uploads && touch /srv/www/old.html /srv/www/uploads/photo.jpg'
 ssh web2 mkdir -p /srv
 #> end
-test -f backups/tuesday/uploads/photo.jpg
-test ! -e backups/monday/news.html
+ssh web1 test -f /srv/www/uploads/photo.jpg
 ssh web2 test -f /srv/www/css/main.css
 status=0
 octopii rsync -a --fake-super dist/ web1:/srv/refused/ || status=$?
