@@ -18,6 +18,10 @@ use crate::status::dial_status;
 use crate::wire::INLINE;
 use crate::{Shape, Status};
 
+/// Time that a call must have left to use a bulk connection. If TCP stalls, each direction needs up
+/// to a second to return to QUIC.
+const OUTLASTS_STALL: Duration = Duration::from_secs(3);
+
 /// The inputs of an attempt. They are the same for all attempts of a call.
 #[derive(Clone, Copy)]
 pub(super) struct CallAttempt<'a> {
@@ -222,9 +226,14 @@ impl<'a> CallAttempt<'a> {
         }
 
         let executor = self.executor();
+        let left = prepared.left(executor);
+        if left < OUTLASTS_STALL {
+            return None;
+        }
+
         let max_response = client.shared.options.max_response;
         let lane = client.shared.lanes.large(connection, request.len(), executor, max_response)?;
-        let head = prepared.head(method, Shape::Unary, prepared.left(executor));
+        let head = prepared.head(method, Shape::Unary, left);
         lane.start_large(&head, request, prepared.fresh_metadata())
     }
 }

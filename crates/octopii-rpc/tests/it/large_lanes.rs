@@ -43,6 +43,7 @@ impl Scene {
                 sleep(SECOND).await;
                 Ok(body)
             });
+            router.register_raw("endless", |_: Context, _: Bytes| std::future::pending());
         });
         Self { client: Client::new(&endpoints.0, StreamKind::Rpc), server, endpoints, handled }
     }
@@ -141,10 +142,19 @@ async fn a_short_call_passes_a_long_queue() {
     assert!((20 * KIB..MIB).contains(&on_quic.load(Relaxed)), "{on_quic:?}");
 }
 
+/// It would expire before the transport notices that TCP has stalled.
+#[simulated]
+async fn a_call_with_a_short_deadline_stays_on_quic() {
+    let scene = Scene::over(&MemoryLink::default(), ServerOptions::default()).await;
+    let on_quic = count_datagrams();
+    scene.call("echo", body(0, 100 * KIB), 2 * SECOND).await.unwrap();
+    assert!(on_quic.load(Relaxed) > 200 * KIB, "{on_quic:?}");
+}
+
 #[simulated]
 async fn a_dropped_or_late_call_ends_its_handler() {
     let scene = Scene::over(&MemoryLink::default(), ServerOptions::default()).await;
-    let late = scene.call("slow", body(0, 64 * KIB), SECOND / 10).await;
+    let late = scene.call("endless", body(0, 64 * KIB), 4 * SECOND).await;
     assert_eq!(late.unwrap_err().code, Code::DeadlineExceeded);
     soon("the late handler ends", || scene.server.active_calls() == 0).await;
 
