@@ -8,8 +8,21 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
-const HOST_CRATES: [&str; 10] =
-    ["cli", "copy", "files", "rpc", "rsync", "sha256", "ssh", "transfer", "transport", "vfs"];
+/// The crates that a host runs, as suffixes of `octopii`.
+const HOST_CRATES: [&str; 12] = [
+    "",
+    "-cli",
+    "-copy",
+    "-files",
+    "-macros",
+    "-rpc",
+    "-rsync",
+    "-sha256",
+    "-ssh",
+    "-transfer",
+    "-transport",
+    "-vfs",
+];
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
@@ -24,31 +37,29 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
-/// Returns a hash of the code that a host runs. After an edit, `cargo run` builds only the command,
-/// and leaves an outdated `octopii-host` beside it.
+/// Returns a hash of the code that a host runs. After an edit or a `cargo update`, `cargo run`
+/// builds only the command, and leaves an outdated `octopii-host` beside it.
 fn hash_sources() -> io::Result<u64> {
     let mut hasher = DefaultHasher::new();
-    for name in HOST_CRATES {
-        let dir = format!("../octopii-{name}/src");
+    let sources = HOST_CRATES.map(|suffix| format!("../octopii{suffix}/src"));
+    for path in sources.iter().map(String::as_str).chain(["../../Cargo.lock"]) {
         // A published package has no such neighbours, and its version identifies its code.
-        if Path::new(&dir).exists() {
-            println!("cargo::rerun-if-changed={dir}");
-            hash_tree(dir.as_ref(), &mut hasher)?;
+        if Path::new(path).exists() {
+            println!("cargo::rerun-if-changed={path}");
+            hash_tree(path.as_ref(), &mut hasher)?;
         }
     }
     Ok(hasher.finish())
 }
 
-fn hash_tree(dir: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
-    let mut paths: Vec<_> =
-        dir.read_dir()?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
-    paths.sort();
-    for path in paths {
-        if path.is_dir() {
-            hash_tree(&path, hasher)?;
-        } else if path.is_file() {
-            hasher.write(&std::fs::read(path)?);
-        }
+fn hash_tree(path: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
+    if path.is_file() {
+        hasher.write(&std::fs::read(path)?);
+    } else if path.is_dir() {
+        let mut entries: Vec<_> =
+            path.read_dir()?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
+        entries.sort();
+        entries.iter().try_for_each(|entry| hash_tree(entry, hasher))?;
     }
     Ok(())
 }
