@@ -28,6 +28,52 @@ use crate::state_machine::typed::TypedMachine;
 /// If the leader applies nothing for half of
 /// [`request_timeout`](crate::RaftConfig::request_timeout), it transfers the leadership to a voter
 /// that has applied more commands. It waits at least two election timeouts.
+///
+/// # Adding a command
+///
+/// Here, `-NAME` is new. First give every member the program with its line in `apply`. Only then
+/// propose `-ann`, because a member with the old program would reject what the others apply.
+///
+/// ```
+/// use std::collections::BTreeSet;
+/// use std::io::{self, Read, Write};
+///
+/// use bytes::Bytes;
+/// use octopii_raft::{Rejected, SnapshotSource, StateMachine};
+///
+/// #[derive(Clone)]
+/// struct Names(BTreeSet<Vec<u8>>);
+///
+/// impl StateMachine for Names {
+///     fn apply(&mut self, command: &[u8]) -> Result<Bytes, Rejected> {
+///         match command {
+///             [b'+', name @ ..] => self.0.insert(name.to_vec()),
+///             [b'-', name @ ..] => self.0.remove(name), // new
+///             _ => return Err(Rejected::new("unknown command")),
+///         };
+///         Ok(Bytes::new())
+///     }
+///
+///     fn query(&self, name: &[u8]) -> Result<Bytes, Rejected> {
+///         Ok(if self.0.contains(name) { "present" } else { "absent" }.into())
+///     }
+///
+///     fn capture(&self) -> Box<dyn SnapshotSource> {
+///         Box::new(self.clone())
+///     }
+///
+///     fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()> {
+///         self.0 = serde_json::from_reader(snapshot)?;
+///         Ok(())
+///     }
+/// }
+///
+/// impl SnapshotSource for Names {
+///     fn write_to(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+///         Ok(serde_json::to_writer(out, &self.0)?)
+///     }
+/// }
+/// ```
 pub trait StateMachine: Send + 'static {
     /// Applies a committed command and returns its reply.
     ///

@@ -20,6 +20,43 @@ impl OctopiiNode {
     ///
     /// When the node stops or is removed, the stream reports `None` and ends. It keeps the node
     /// running.
+    ///
+    /// A deposed leader notices that late, so fence a job that only the leader may run:
+    ///
+    /// ```
+    /// use octopii::{ConsensusError, Replica, Replicated};
+    /// use serde::{Deserialize, Serialize};
+    ///
+    /// #[derive(Default, Clone, Serialize, Deserialize)]
+    /// struct Plan { term: u64, steps: Vec<String> }
+    ///
+    /// #[derive(Serialize, Deserialize)]
+    /// struct Fenced { term: u64, step: Option<String> }
+    ///
+    /// impl Replicated for Plan {
+    ///     type Command = Fenced;
+    ///     type Reply = bool; // whether the command was accepted
+    ///
+    ///     fn apply(&mut self, command: Fenced) -> bool {
+    ///         if command.term < self.term {
+    ///             return false;
+    ///         }
+    ///         self.term = command.term;
+    ///         self.steps.extend(command.step);
+    ///         true
+    ///     }
+    /// }
+    ///
+    /// async fn add_step(plan: &Replica<Plan>) -> Result<bool, ConsensusError> {
+    ///     let term = match plan.consensus_status() {
+    ///         Some(status) if status.leader == Some(plan.node_id()) => status.term,
+    ///         _ => return Ok(false),
+    ///     };
+    ///     plan.propose(Fenced { term, step: None }).await?; // no earlier job can write after this
+    ///     let count = plan.read(|plan| plan.steps.len()).await?;
+    ///     plan.propose(Fenced { term, step: Some(format!("step {count}")) }).await
+    /// }
+    /// ```
     pub fn leader_changes(&self) -> LeaderChanges {
         let changes = self
             .consensus()

@@ -159,7 +159,8 @@ keys! { |draft, value|
     config.http.hosts = value.list();
     /// Maximum number of open connections that have authenticated with a token. Each connection
     /// uses a file descriptor. If the process has a [low limit on open
-    /// files](../operations/troubleshooting.md#open-files), the node accepts fewer connections.
+    /// files](../operations/troubleshooting.md#open-files-and-threads), the node accepts fewer
+    /// connections.
     config.http.connections = value.number(COUNT)?;
 
     /// Maximum number of connection handshakes in progress.
