@@ -53,7 +53,7 @@ use super::paths::mistakes::SuspectPattern;
 use super::protocol::channel::{SshChannel, unexpected};
 use super::protocol::message::{Message, PORT_WAIT, Request, Started, Task, VERSION};
 use super::protocol::transport::Transport;
-use super::upload::binary::own_digest;
+use super::upload::cache_name;
 
 /// Time limit for each answer of a host after its login.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -377,7 +377,7 @@ impl LoginManager {
             // A program that cannot be read still works with a host that has Octopii.
             let digest = match self.launch {
                 LaunchMethod::Program(_) => None,
-                _ => self.executor.blocking(own_digest).await.ok(),
+                _ => self.executor.blocking(cache_name::recall_or_compute).await.ok(),
             };
             bootstrap::command(&self.launch, self.transport, digest)
         };

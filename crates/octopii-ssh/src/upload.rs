@@ -2,6 +2,7 @@
 
 pub(super) mod binary;
 pub(super) mod c_library;
+pub(super) mod cache_name;
 mod cross_arch;
 mod host_program;
 mod libraries;
@@ -16,9 +17,7 @@ use flate2::write::GzEncoder;
 use octopii_transport::Executor;
 use tokio::sync::{Mutex, OnceCell};
 
-use self::binary::{
-    FileDigest, measure, open_own_binary, own_digest, own_system, remember, without_symbols,
-};
+use self::binary::{FileDigest, measure, open_own_binary, own_system, without_symbols};
 use self::c_library::{CLibrary, GlibcVersion, OF_PACKAGES, needed_glibc};
 use self::cross_arch::{CrossArchProgram, Processor, ProgramLookupError};
 use self::libraries::loaded_libraries;
@@ -149,19 +148,15 @@ impl UploadCache {
 impl ProgramUpload {
     /// Reads the small program beside the command, or else the command itself. Blocks.
     fn own() -> Result<Self, NoUploadReason> {
-        let mut file = open_own_binary()?;
+        let name = cache_name::compute()?.to_string();
         let mut command = Vec::new();
-        file.read_to_end(&mut command)?;
-        let of_command = measure(&command[..])?;
-        remember(&file, of_command.digest);
+        open_own_binary()?.read_to_end(&mut command)?;
 
-        let (original, plain) = match host_program::read_beside(&command) {
-            Ok(small) => (measure(&small[..])?, small),
-            Err(e) => {
-                tracing::debug!(target: "octopii::ssh::upload", "cannot upload octopii-host: {e}");
-                (of_command, command)
-            }
-        };
+        let plain = host_program::read_beside(&command).unwrap_or_else(|e| {
+            tracing::debug!(target: "octopii::ssh::upload", "cannot upload octopii-host: {e}");
+            command
+        });
+        let original = measure(&plain[..])?;
         let libraries = loaded_libraries(&plain).unwrap_or_else(|e| {
             tracing::debug!(target: "octopii::ssh::upload", "cannot read the C library: {e}");
             BTreeMap::new()
@@ -171,8 +166,7 @@ impl ProgramUpload {
             libraries: libraries.collect::<io::Result<_>>()?,
             title: "the local octopii binary".to_owned(),
             needed_glibc: known_glibc(&plain),
-            // A login knows only the digest of the command's whole file.
-            program: UploadFile::new(of_command.digest.to_string(), without_symbols(plain))?,
+            program: UploadFile::new(name, without_symbols(plain))?,
             original,
         })
     }
@@ -180,10 +174,10 @@ impl ProgramUpload {
     /// Reads the program for another processor. Blocks.
     fn other(processor: Processor) -> Result<Self, NoUploadReason> {
         let other = CrossArchProgram::load(processor)?;
-        // A login knows only the digest of this program. Hosts with different processors can share
-        // a home directory. If the user replaces only the compressed file, the name stays the same,
-        // so the host keeps using its cached copy.
-        let name = format!("{}-{}", own_digest()?, processor.name);
+        // A login knows only the name of this installation. Hosts with different processors can
+        // share a home directory. If the user replaces only the compressed file, the name stays the
+        // same, so the host keeps using its cached copy.
+        let name = format!("{}-{}", cache_name::recall_or_compute()?, processor.name);
         let mut program = UploadFile::new(name, other.plain)?;
         program.compressed = OnceCell::from(other.compressed);
         Ok(Self {

@@ -1,20 +1,14 @@
 //! The file of this program, which the command uploads and the host verifies. All functions block.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
 
-use data_encoding::HEXLOWER;
 use elf::ElfBytes;
 use elf::endian::AnyEndian;
 use elf::file::Class;
-use octopii_files::internal::state_dir;
 use octopii_sha256::internal::Sha256;
 use octopii_transfer::Digest;
-
-/// File in the state directory with the digest of this program.
-const DIGEST_FILE: &str = "program-sha256";
 
 /// The SHA-256 and the size of a file.
 #[derive(Debug, Clone, Copy)]
@@ -35,59 +29,6 @@ pub fn measure(mut file: impl Read) -> io::Result<FileDigest> {
         size += len as u64;
     }
     Ok(FileDigest { digest: Digest(hasher.digest()), size })
-}
-
-/// Returns the SHA-256 of this program. Each login needs it, and hashing would delay the login by
-/// about a round trip, so the state directory remembers it.
-///
-/// A wrong digest can only select another program from the cache of a host, or cause an upload.
-/// That upload corrects it.
-pub(crate) fn own_digest() -> io::Result<Digest> {
-    let binary = open_own_binary()?;
-    if let Some(digest) = recall(&binary) {
-        return Ok(digest);
-    }
-
-    let digest = measure(&binary)?.digest;
-    remember(&binary, digest);
-    Ok(digest)
-}
-
-/// Stores the digest of this program. Without a state directory, each command computes it.
-pub(crate) fn remember(binary: &File, digest: Digest) {
-    if let Err(e) = write_digest(binary, digest) {
-        tracing::debug!(target: "octopii::ssh::binary", "cannot store the digest: {e}");
-    }
-}
-
-/// Returns a text that changes with the content of the file.
-fn stamp(file: &File) -> io::Result<String> {
-    let status = file.metadata()?;
-    Ok(format!(
-        "{} {} {} {} {}.{} ",
-        env!("CARGO_PKG_VERSION"),
-        status.dev(),
-        status.ino(),
-        status.size(),
-        status.ctime(),
-        status.ctime_nsec()
-    ))
-}
-
-fn recall(binary: &File) -> Option<Digest> {
-    let line = std::fs::read_to_string(state_dir()?.join(DIGEST_FILE)).ok()?;
-    let hex = line.strip_prefix(&stamp(binary).ok()?)?.trim_end();
-    let bytes = HEXLOWER.decode(hex.as_bytes()).ok()?;
-    Some(Digest(bytes.try_into().ok()?))
-}
-
-fn write_digest(binary: &File, digest: Digest) -> io::Result<()> {
-    // The node of the command has created the directory.
-    let dir = state_dir().ok_or_else(|| io::Error::other("the user has no state directory"))?;
-    let mut file = tempfile::NamedTempFile::new_in(&dir)?;
-    writeln!(file, "{}{digest}", stamp(binary)?)?;
-    file.persist(dir.join(DIGEST_FILE))?;
-    Ok(())
 }
 
 /// Opens this program. On Linux, that works even if its file has been replaced. Elsewhere, the host

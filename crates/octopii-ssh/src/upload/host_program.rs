@@ -1,8 +1,8 @@
 //! Finds the small program for hosts beside the command, and tells the build of a program's file.
 //! All functions block.
 
-use std::fs;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -14,15 +14,21 @@ use super::binary::open_own_binary;
 /// Name of the small program, in the directory of the command.
 const FILE_NAME: &str = "octopii-host";
 
-/// Returns the small program, if it comes from the same build as the `command`.
-pub(super) fn read_beside(command: &[u8]) -> io::Result<Vec<u8>> {
+/// Opens the file with the name of the small program.
+pub(super) fn open_beside() -> io::Result<File> {
     let path = std::env::current_exe()?.with_file_name(FILE_NAME);
     // Opening a pipe would wait for its writer.
     if !fs::metadata(&path)?.is_file() || has_other_owner(&path)? {
         return Err(io::Error::other("it is not a regular file of a trusted user"));
     }
+    File::open(path)
+}
 
-    let program = fs::read(path)?;
+/// Returns the small program, if it comes from the same build as the `command`.
+pub(super) fn read_beside(command: &[u8]) -> io::Result<Vec<u8>> {
+    let mut program = Vec::new();
+    open_beside()?.read_to_end(&mut program)?;
+
     let is_same_build = build_of(&program).is_some_and(|build| Some(build) == build_of(command));
     if !is_same_build || processor_of(&program) != processor_of(command) {
         return Err(io::Error::other("it comes from another build, or is incomplete"));

@@ -42,7 +42,8 @@ fn command_uploads_itself_unless_its_neighbour_fits() {
     let command = command.to_str().unwrap();
 
     let system = succeeded(&scene.home.program("uname", &["-sm"]).output().unwrap());
-    scene.put("asking", format!("echo octopii-ssh: absent plain unknown {system} read line"));
+    let absent = format!("echo octopii-ssh: absent plain unknown {system}");
+    scene.put("asking", absent + "read digest size length name && echo $name >name");
     let uploaded_size = |neighbour: &[u8]| {
         scene.put("prefix/octopii-host", neighbour);
         let args = ["send", "--json", "--retries=0", "-e", "sh asking", "site", "web1:"];
@@ -56,6 +57,13 @@ fn command_uploads_itself_unless_its_neighbour_fits() {
     let mark = |build: &str| format!("\0octopii-program-version={build}\0").into_bytes();
     let fitting = [&program[..], &mark(build)].concat();
     assert_eq!(uploaded_size(&fitting), fitting.len() as u64);
+
+    // Nothing detects such damage, but it must not get the place of the intact program.
+    let name = scene.text("name");
+    let mut damaged = fitting.clone();
+    damaged[program.len() / 2] ^= 1;
+    assert_eq!(uploaded_size(&damaged), damaged.len() as u64);
+    assert_ne!(scene.text("name"), name);
 
     let of_other_sources = [program.clone(), mark(&format!("{build}0"))].concat();
     let truncated = [&program[..1000], &mark(build)].concat();
