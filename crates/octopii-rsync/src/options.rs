@@ -204,6 +204,11 @@ impl Options {
                         ExitCode::UNSUPPORTED,
                         format!("`octopii rsync` has no option {typed}: set OCTOPII_DATA_PORT"),
                     ));
+                } else if name == "append" {
+                    return Err(Error::new(
+                        ExitCode::UNSUPPORTED,
+                        format!("Octopii has no option {typed}: use --append-verify"),
+                    ));
                 } else if is_long && name.len() == 1 || options.set(&name).is_none() {
                     return Err(Error::new(
                         ExitCode::UNSUPPORTED,

@@ -126,7 +126,7 @@ pub(crate) enum KvCommand {
         #[arg(long, value_name = "TIME", value_parser = parse::duration)]
         wait: Option<Duration>,
         /// The command and its arguments. If the lock is lost, the command and its child processes
-        /// are killed
+        /// are killed. So are the processes that it leaves behind, even daemons
         #[arg(last = true, required = true)]
         command: Vec<OsString>,
     },

@@ -38,6 +38,10 @@ const SHELLS: [&str; 2] = ["bash", "/bin/sh"];
 /// Keeps `-e` inside `$(…)`. Only bash needs that, and knows it from version 4.4 on.
 const STRICT_SUBSTITUTIONS: &str = "shopt -s inherit_errexit 2>/dev/null || :; ";
 
+/// Exit code of a shell after SIGPIPE has ended a step.
+const BROKEN_PIPE: i32 = 141;
+const AFTER_HEAD: &str = ". A reader such as `head` has ended a pipe early: to allow that, write `(STEP || true) | head`";
+
 /// Origin of a stream.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum StreamProducer {
@@ -193,8 +197,10 @@ impl ShellProcess {
             match self.0.try_wait().map_err(unknown)? {
                 Some(status) if status.success() => return Ok(()),
                 Some(status) => {
+                    let hint = if status.code() == Some(BROKEN_PIPE) { AFTER_HEAD } else { "" };
                     return Err(format!(
-                        "the command failed ({status}), so the peer discards the command's output"
+                        "the command failed ({status}), so the peer discards the command's \
+                         output{hint}"
                     ));
                 }
                 None => ended.recv().await,

@@ -204,6 +204,7 @@ fn errors_have_the_form_that_tools_read_and_warnings_do_not() {
     let scene = Scene::new(&[]);
     for (words, first, last) in [
         ("missing", "(2)", "(see previous errors) (code 23)"),
+        ("--append site", "use --append-verify (code 4)", "not supported (code 4)"),
         ("--fake-super site", "(code 4)", "not supported (code 4)"),
     ] {
         let printed = stderr(&rsync(&scene, &format!("-a {words} --log-file log copy")));
