@@ -31,6 +31,9 @@ pub struct TransferOptions {
     /// Maximum number of chunks and directories that peers can push at once. Further senders wait,
     /// and take turns in the order of their arrival. Default: 32.
     ///
+    /// A waiting sender fails with [`Busy`](crate::FailureCode::Busy) if the receiver serves none
+    /// of its transfers within the sender's idle timeout, or within most of a longer time limit.
+    ///
     /// A transfer counts until its policy has returned, even if its sender already has an
     /// acknowledgement. The node's own fetches have the same limit for themselves, and so have
     /// releases. Snapshots of consensus do not count.
@@ -118,7 +121,8 @@ impl Default for TransferOptions {
     }
 }
 
-/// Memory for the searches for differences of one class of work, in MiB.
+/// Memory for the searches for differences of one class of work, in MiB. It is enough for the
+/// deltas of eight large files at once. Further files wait, or are sent without a delta.
 const SEARCH_MEMORY: usize = 512;
 
 /// State that the transfers of a service share, in both directions. Each class of work has a copy,

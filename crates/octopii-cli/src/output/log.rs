@@ -66,6 +66,7 @@ pub(crate) static STDOUT: NonBlockingLog =
     NonBlockingLog::new(|| io::stdout().as_fd().try_clone_to_owned());
 
 /// Sends the messages of the library to [`STDERR`]. `OCTOPII_LOG` overrides the `default` filter.
+/// A filter selects messages by target and level, and cannot select them by span.
 ///
 /// Without that variable, a command that `is_transfer` prints all its warnings like [`ADVICE`], and
 /// counts repeated ones.

@@ -208,6 +208,9 @@ impl FetchSource {
 }
 
 /// Returns the destination of each source.
+///
+/// With `--by-host`, each host gets a directory with its name. Two users or ports of one host get
+/// names such as `ann@web1` and `vault:4700`.
 fn destinations(
     args: &GetArgs,
     sources: &[TypedSource],

@@ -153,6 +153,9 @@ impl<'a, 'job> Lane<'a, 'job> {
         start..start + items[start..end].iter().take_while(fits).count()
     }
 
+    /// Returns whether `item` can be transferred beside other items. The item must be smaller than
+    /// `WORTH_A_CHAIN`, and the job must have no quorum. A share does not report the size of a
+    /// directory, so the directories of a share are transferred one after another.
     fn likes_company(&self, item: &Item) -> bool {
         let plan = self.scheduler.job.plan;
         let has_order = plan.items.len() <= IN_ORDER && !item.is_match();

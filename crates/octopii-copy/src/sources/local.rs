@@ -26,7 +26,8 @@ pub(super) type FoundPage = Vec<(usize, Found)>;
 
 const PAGE: usize = 512;
 
-/// A directory with this many entries is not small.
+/// A directory with this many entries is not small. Neither is a directory with
+/// `WORTH_A_CHUNK` bytes (512 KiB) or more.
 const MANY_ENTRIES: usize = 256;
 
 struct LocalTree(LinkPolicy);

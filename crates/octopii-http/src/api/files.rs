@@ -67,6 +67,7 @@ pub(super) async fn upload(
     if EntityTags::of(&headers, &header::IF_MATCH)?.is_some() {
         return Err(ApiError::condition_failed("uploads do not support If-Match: remove it"));
     }
+    // An upload ignores an ETag in `If-None-Match`. Only `*` is a condition.
     let must_be_new =
         matches!(EntityTags::of(&headers, &header::IF_NONE_MATCH)?, Some(EntityTags::Any));
     let uploading = guest.upload(must_be_new, to_path(&name)?, size, digest, content);

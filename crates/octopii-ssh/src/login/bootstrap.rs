@@ -26,6 +26,9 @@ const MAX_TEXT: u64 = 1 << 20;
 /// The cache has this program under its digest. The program for another processor has the same name
 /// with that processor as a suffix, so the command need not read it before the login.
 ///
+/// Each upload into the cache first deletes the cached programs that are older than 30 days. If the
+/// cache is unusable, the script tries `$TMPDIR`, `/tmp`, `/var/tmp` and `/dev/shm` in this order.
+///
 /// `holds` tries a place with a tiny program, which detects `noexec`, and then with the upload.
 /// Unlike `df`, that also detects quotas. If the upload does not fit, it discards the rest, and the
 /// next place asks for it again. In a directory of others without the sticky bit, they could

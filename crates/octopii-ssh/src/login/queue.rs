@@ -1,8 +1,9 @@
 //! Limits the logins that pass one sshd at the same time.
 //!
-//! sshd drops connections while too many have not yet authenticated. Nothing shows when a login has
-//! passed a jump host, so it keeps its place for a *turn*, after which it probably waits for a dead
-//! host. Each drop shows that this guess was wrong, so it halves the places, and doubles the turn.
+//! sshd drops connections while too many have not yet authenticated (`MaxStartups`). Nothing shows
+//! when a login has passed a jump host, so it keeps its place for a *turn*, after which it probably
+//! waits for a dead host. Each drop shows that this guess was wrong, so it halves the places, and
+//! doubles the turn.
 //!
 //! With `LogLevel QUIET`, a drop looks like a refusal, so that login is not repeated.
 

@@ -2,6 +2,12 @@
 //!
 //! `statfs` itself shows project quotas, and those of ZFS datasets. Only hard limits count, because
 //! writes beyond a soft limit succeed during its grace period.
+//!
+//! This module cannot see the following limits, so a write can fail although it reports free space:
+//!
+//! - the quota of a user or group on NFS or ZFS, in a container, or under a `SystemCallFilter`,
+//! - the limit of a parent qgroup on btrfs,
+//! - a soft limit after its grace period has expired.
 
 use std::fs;
 use std::io;

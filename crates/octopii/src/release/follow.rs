@@ -136,8 +136,9 @@ impl Follow {
     /// to five times if it fails, but only once in a rollout. It must enforce its own timeout.
     ///
     /// Two hooks never run at the same time, but the follower can roll the symlink back to an
-    /// earlier version while a hook runs. The hook is dropped when its rollout is rolled back, or
-    /// by a switch or rollback that [interrupts](super::SwitchOptions::interrupt).
+    /// earlier version while a hook runs. Only a switch or rollback that
+    /// [interrupts](super::SwitchOptions::interrupt) drops the hook, and a rollback in batches
+    /// first waits for 10 s. Below cluster version 7, every rollback of a rollout interrupts.
     pub fn exec<F>(self, exec: impl Fn(Installed) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), String>> + Send + 'static,
@@ -189,6 +190,9 @@ impl Follow {
 
     /// Stops the follower when it has reached the current version, or has failed to. It then does
     /// not appear in the status.
+    ///
+    /// If the cluster is unreachable, or the release has no current version, the follower fails
+    /// instead of waiting.
     pub fn once(self) -> Self {
         Self { runs_once: true, ..self }
     }

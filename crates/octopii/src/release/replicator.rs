@@ -422,6 +422,9 @@ impl ReleaseReplicator {
     }
 
     /// Checks the copy of this holder. A damaged one is withdrawn, and the next job repairs it.
+    ///
+    /// A member does not verify file contents in the background. It checks a copy only after a
+    /// download has found damage, or for `release verify`.
     async fn inspect(&self, name: &str, version: u64, content: Content) -> Result<(), Status> {
         let verify = move |repository: &VersionRepository| {
             repository.restore_modes(version, &content);

@@ -150,6 +150,9 @@ pub(crate) fn scan(
 
 /// Returns what an entry is in a release. The receiver gives it these modes too. A file is read
 /// unless its digest is `known`.
+///
+/// Files become read-only, and all entries lose their setuid, setgid and sticky bits. The owner can
+/// always read a file, and has all permissions on a directory.
 fn describe(
     root: &DirHandle,
     path: &Path,

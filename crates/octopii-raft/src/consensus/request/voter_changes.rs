@@ -278,6 +278,8 @@ impl LeaderOperations {
         }
     }
 
+    /// Asks the state machine about a change of the members. Unless `loss` permits it, a leader
+    /// with a disputed state refuses the change, even the removal of a learner.
     async fn ask_machine(
         &self,
         voters: &BTreeSet<NodeId>,

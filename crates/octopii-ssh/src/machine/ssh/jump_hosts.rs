@@ -2,7 +2,8 @@
 //! file of settings, so it would use a shared connection that the login must avoid.
 
 /// Returns the program and the arguments that name a `jump_host`, as in `ProxyJump`. `line` is the
-/// user's command. Returns `None` if only a shell could expand that, or if ssh would.
+/// user's command. Returns `None` if `line` contains `~`, `$`, `%` or a backtick, because only a
+/// shell or ssh could expand these characters.
 pub(super) fn words(line: &str, jump_host: &str) -> Option<Vec<String>> {
     let typed = shlex::split(line).filter(|_| !line.contains(['$', '~', '`', '%']))?;
     let mut words = vec![typed.first()?.clone()];
@@ -26,6 +27,9 @@ pub(super) fn words(line: &str, jump_host: &str) -> Option<Vec<String>> {
 
 /// Returns a `ProxyCommand` that passes the `jump_hosts`, with a new connection to each, and with
 /// these further `options`.
+///
+/// After `None`, a reconnect uses the shared connection of the jump host. If that connection is
+/// dead, it delays each attempt.
 pub(super) fn unshared_proxy(line: &str, jump_hosts: &str, options: &[&str]) -> Option<String> {
     let mut proxy = None;
     let hops: Vec<_> = jump_hosts.split(',').collect();

@@ -3,6 +3,9 @@
 //! A renamed file keeps its size and time. They only suggest a file: the receiver asks the sender
 //! for the digest, and verifies its copy. A hard link is the last resort on a full disk, because a
 //! limit or an interruption can still keep the old name.
+//!
+//! Without reflinks, a moved file therefore takes twice its space until the receiver deletes the
+//! old name. A file that was both renamed and changed is sent again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsString;

@@ -4,6 +4,9 @@
 //! is. Its old name then looks removed. The time of the old directory cannot tell a move from a
 //! removal, and a busy directory always has a new time. So the sender reads the source again, and
 //! looks for an entry that the walk should have seen.
+//!
+//! The search compares the timestamps of the source with the sender's clock. If the two disagree,
+//! as they can on a network file system, the sender can miss a move.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};

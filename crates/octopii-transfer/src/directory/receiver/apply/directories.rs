@@ -227,6 +227,8 @@ impl DecisionApplier {
 
     fn open_dir(&self, path: &Path, state: DirState, found: &Attributes) -> OpenDir {
         let mut dir = OpenDir::new(path.to_owned(), state, &self.extras);
+        // A directory of the copy can have a setgid or sticky bit of its own. The sticky bit of an
+        // unfinished directory is only a part of its mark.
         let kept = if is_unfinished(found.mode) { SET_GROUP_ID } else { SET_GROUP_ID | STICKY };
         dir.special = found.mode & kept;
         if state == DirState::Existing {

@@ -4,6 +4,9 @@
 //! Both move the ctime, which no program can set. The receiver remembers when the last complete
 //! transfer began, by the sender's clock. A file whose ctime is younger gets a digest in the
 //! manifest, unless its modification time already shows the change.
+//!
+//! If the last transfer had other patterns, it may have skipped a changed file. The sender then
+//! considers all changes since the first copy.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
