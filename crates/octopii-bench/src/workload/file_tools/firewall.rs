@@ -13,7 +13,11 @@ use crate::hosts::Link;
 const ROUND_TRIP: Duration = Duration::from_millis(50);
 const MBIT: u32 = 1000;
 
-/// Measures a small file, a large one, and a directory without changes.
+/// The uplink for a first copy. At [`MBIT`], the upload of Octopii would hardly show.
+const HOME_MBIT: u32 = 20;
+
+/// Measures a small file, a large one, a directory without changes, many arguments, and the first
+/// copy to a host.
 pub(crate) fn measure(dir: &Path, rounds: usize) -> Outcome<()> {
     println!("\n### To a host behind a firewall\n\n{HEADER}");
     // In memory, the disk plays no part.
@@ -34,5 +38,19 @@ pub(crate) fn measure(dir: &Path, rounds: usize) -> Outcome<()> {
         std::fs::create_dir_all(&parent)?;
         std::fs::write(parent.join(number.to_string()), number.to_string())?;
     }
-    compare("2000 unchanged far files", &servers, rounds, &for_trees, &tree, Some(&tree))
+    compare("2000 unchanged far files", &servers, rounds, &for_trees, &tree, Some(&tree))?;
+
+    let logs = dir.join("logs");
+    std::fs::create_dir(&logs)?;
+    for number in 0..2000 {
+        write_random(&logs.join(format!("{number}.log")), 4096)?;
+    }
+    let tools = [Tool::OctopiiSsh, Tool::OctopiiRsync, Tool::RsyncSsh];
+    compare("2000 far files as arguments", &servers.naming_entries(), rounds, &tools, &logs, None)?;
+
+    let link = Link::behind_firewall(HOME_MBIT, ROUND_TRIP)?;
+    let servers = Servers::start(Path::new("/dev/shm"), link)?.with_default_cipher();
+    let tools = [Tool::OctopiiSsh, Tool::RsyncSsh, Tool::Scp];
+    write_random(&file, 4096)?;
+    compare("first far file of 4 KiB", &servers.without_octopii()?, rounds, &tools, &file, None)
 }

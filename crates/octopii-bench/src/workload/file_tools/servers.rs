@@ -46,6 +46,10 @@ pub(super) struct Servers {
     dir: tempfile::TempDir,
     /// The option of ssh that selects it.
     cipher: &'static str,
+    /// Whether each copy must upload Octopii.
+    is_new_host: bool,
+    /// Whether a copy names each entry of its directory, as a wildcard in a shell does.
+    names_entries: bool,
 }
 
 impl Servers {
@@ -78,12 +82,31 @@ impl Servers {
             ssh::start_server(link.server(), dir.path(), dir.path())?,
         ];
         std::thread::sleep(Duration::from_millis(700));
-        Ok(Self { octopii, _others: others, link, dir, cipher: FAST_CIPHER })
+        Ok(Self {
+            octopii,
+            _others: others,
+            link,
+            dir,
+            cipher: FAST_CIPHER,
+            is_new_host: false,
+            names_entries: false,
+        })
     }
 
     /// Leaves the choice of the cipher to ssh, as most users do.
     pub(super) fn with_default_cipher(self) -> Self {
         Self { cipher: "", ..self }
+    }
+
+    /// Makes each copy the first one to a host without Octopii.
+    pub(super) fn without_octopii(self) -> Outcome<Self> {
+        std::fs::remove_file(self.dir.path().join("bin/octopii"))?;
+        Ok(Self { is_new_host: true, ..self })
+    }
+
+    /// Passes the entries of a directory as arguments to `send` or rsync over ssh.
+    pub(super) fn naming_entries(self) -> Self {
+        Self { names_entries: true, ..self }
     }
 
     /// Drops all UDP that arrives at the server from now on. Needs `nft`.
@@ -112,6 +135,8 @@ impl Servers {
             Some(older) => std::fs::hard_link(older, &copy)?,
             None => {}
         }
+        output(Command::new("rm").arg("-rf").arg(self.dir.path().join(".cache/octopii")))?;
+
         let sync = || output(Command::new("sync").arg("-f").arg(self.inbox()));
         sync()?;
         let (sent, cpu, begun) = (self.link.sent_bytes()?, cpu::machine_seconds()?, Instant::now());
@@ -151,20 +176,21 @@ impl Servers {
     fn client(&self, tool: Tool, source: &Path) -> Outcome<Command> {
         let ip = self.link.server_ip;
         let ssh_options = format!("{SSH_OPTIONS} {}", self.cipher);
+        let upload = if self.is_new_host { "" } else { "--no-upload" };
+        let over_ssh = match self.names_entries {
+            true => format!(r#"-e 'ssh {ssh_options}' "$1"/* "{ip}:$PWD/there/${{1##*/}}/""#),
+            false => format!(r#"-e 'ssh {ssh_options}' "$1" "{ip}:$PWD/there/""#),
+        };
         let line = match tool {
             Tool::Octopii => {
                 format!(r#"exec "$0" send --identity octopii-operator.pem "$1" {ip}:4700"#)
             }
-            Tool::OctopiiSsh => {
-                format!(r#""$0" send --no-upload -e 'ssh {ssh_options}' "$1" "{ip}:$PWD/there""#)
-            }
-            Tool::OctopiiRsync => {
-                format!(r#""$0" rsync -a -e 'ssh {ssh_options}' "$1" "{ip}:$PWD/there/""#)
-            }
+            Tool::OctopiiSsh => format!(r#""$0" send {upload} {over_ssh}"#),
+            Tool::OctopiiRsync => format!(r#""$0" rsync -a {over_ssh}"#),
             Tool::OctopiiLocal => r#"exec "$0" rsync -a "$1" there/"#.to_owned(),
             Tool::RsyncLocal => r#"exec rsync -a "$1" there/"#.to_owned(),
             Tool::RsyncDaemon => format!(r#"exec rsync -a "$1" rsync://{ip}/there/"#),
-            Tool::RsyncSsh => format!(r#"rsync -a -e 'ssh {ssh_options}' "$1" "{ip}:$PWD/there/""#),
+            Tool::RsyncSsh => format!("rsync -a {over_ssh}"),
             Tool::Syq | Tool::SyqSha256 => {
                 let check =
                     if tool == Tool::Syq { "" } else { "--integrity-checking transfer=sha256" };

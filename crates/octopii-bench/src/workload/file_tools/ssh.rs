@@ -23,16 +23,17 @@ pub(super) fn create_keys(dir: &Path) -> Outcome<()> {
 }
 
 /// Starts sshd with the keys in `keys`. Its logins get the directory `home`, and find `octopii` in
-/// their `PATH`.
+/// its `bin`.
 pub(super) fn start_server(host: &Host, keys: &Path, home: &Path) -> Outcome<Daemon> {
-    let program = octopii_command()?;
-    let programs = program.parent().ok_or("the command has no directory")?.display();
+    std::fs::create_dir_all(home.join("bin"))?;
+    std::os::unix::fs::symlink(octopii_command()?, home.join("bin/octopii"))?;
+
     let file = home.join("sshd.conf");
     let keys = keys.display();
     let home = home.display();
     let settings = format!(
         "HostKey {keys}/host\nAuthorizedKeysFile {keys}/user.pub\nStrictModes no\nUsePAM no\nPidFile none\n\
-         SetEnv HOME={home} PATH={programs}:/usr/bin:/bin\nSubsystem sftp internal-sftp\n"
+         SetEnv HOME={home} PATH={home}/bin:/usr/bin:/bin\nSubsystem sftp internal-sftp\n"
     );
     std::fs::write(&file, settings)?;
     // sshd requires an absolute path to itself.
