@@ -28,6 +28,8 @@ await 'octopii release status site | grep -c " ok$" | grep -x 2'
 #> <h1>New shop
 for host in web1 web2; do ssh $host grep -x "'<h1>Shop</h1>'" /srv/site/current/index.html; done
 #> end
+octopii release list | grep "5 versions kept"
+octopii release get site copy
 diff -r build copy
 for host in web1 web2; do ssh $host cat /srv/site/current/index.html | cmp - build/index.html; done
 # The first version, the sale, the undo, the new shop, the rollout, and four without a cluster. Only web1 has had the typo, and its undo.

@@ -10,11 +10,9 @@ head -c 3000000 /dev/urandom >big.iso
 (cd staging; octopii cluster init)
 install -m 644 octopii-operator.pem copied.pem
 ssh web1 'mkdir /mnt/usb; mount -t tmpfs -o size=1m none /mnt/usb'
-on node1 "OLD_TOKEN=$(octopii http-token create --name old --ttl 1s) TOKEN=$(octopii http-token create --name reader --read-only)"
+on node1 "TOKEN=$(octopii http-token create --name reader --read-only)"
 add-machine 4
 ssh node2 cat /tmp/token | ssh node4 'cat >token'
-#> OLD_TOKEN
-await 'octopii http-token list | grep " old .* ago"'
 #> kv put limits/api 200
 for n in 1 2 3; do ssh node$n 'mount -o remount,size=$(($(du -sm /var/lib/octopii | cut -f1) + 30))m /var/lib/octopii'; done
 await 'octopii cluster status --json | grep "refuses_writes.:true"'

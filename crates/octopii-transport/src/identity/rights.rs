@@ -23,6 +23,10 @@ const ESCAPED: &AsciiSet =
 /// Permissions of a certificate with the role `client`, or of an HTTP token. The default is
 /// unrestricted. Cloning is cheap.
 ///
+/// If the cluster replicates a state machine of the application, a client with prefixes can neither
+/// propose nor query. A client that may propose can then use and revoke every lease, including those
+/// of other clients.
+///
 /// ```
 /// use octopii_transport::{Right, Rights};
 ///

@@ -79,6 +79,9 @@ impl OctopiiNode {
     /// Adds a running, empty node as a learner, which receives the log but does not vote. Works on
     /// every node.
     ///
+    /// The leader refuses if the node does not answer within the timeout, or has another state
+    /// machine or data of another cluster.
+    ///
     /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn add_learner(
         &self,
@@ -90,6 +93,9 @@ impl OctopiiNode {
 
     /// Makes a learner a voter after it has caught up. Works on every node.
     ///
+    /// The leader refuses if the learner stays down or behind until the timeout, or is diverged,
+    /// damaged or unable to store a write.
+    ///
     /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn promote_learner(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.consensus()?.promote_learner(id).await
@@ -98,12 +104,18 @@ impl OctopiiNode {
     /// Removes a member, unless that would leave the cluster without a working majority of voters.
     /// Works on every node.
     ///
+    /// The leader refuses if the remaining voters would have no quorum or no good state, or could
+    /// not commit writes although the current voters can.
+    ///
     /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn remove_member(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.consensus()?.remove(id).await
     }
 
     /// Asks the leader to transfer its leadership to another voter. Works on every node.
+    ///
+    /// The leader refuses if the voter is down, behind or damaged, or its state differs from that
+    /// of the others.
     ///
     /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ConsensusError> {
@@ -113,6 +125,8 @@ impl OctopiiNode {
     /// Makes the learner `new` a voter in place of `old`, and removes `old`, in one membership
     /// change. Works on every node.
     ///
+    /// The leader refuses if `new` cannot be promoted, or is already a voter.
+    ///
     /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn replace_member(&self, old: NodeId, new: NodeId) -> Result<(), ConsensusError> {
         self.consensus()?.replace(old, new).await
@@ -120,6 +134,9 @@ impl OctopiiNode {
 
     /// Changes the address of a member that already runs at `addr`, with its data. Works on every
     /// node.
+    ///
+    /// The leader refuses if the member does not run at `addr`, or a copy of it runs at the old
+    /// address.
     ///
     /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn move_member(

@@ -30,6 +30,9 @@ class AsyncClient:
     Without it, each address of a name counts as a node. An `http://` URL must name loopback, unless
     `allow_clear_text` permits the token to cross the network unencrypted.
 
+    A request that waits behind others of this client raises `Unavailable` if none of them is
+    answered within `timeout`.
+
     A client cannot be pickled. After a fork, leases and locks stay with the parent, and using them
     in the child raises `LeaseLost`. The child also cannot use a streaming call that the parent has
     opened, or a custom `transport` that the parent has used.

@@ -39,7 +39,7 @@ def _now() -> float:
 
 
 class AsyncLease:
-    """A lease that lives as long as its `with` block."""
+    """A lease that lives as long as its `with` block. It is renewed three times per `ttl`."""
 
     def __init__(self, nodes: AsyncNodes, id: int, ttl: float, granted: float) -> None:
         self._nodes, self._ttl, self._renewed = nodes, ttl, granted

@@ -36,7 +36,8 @@ class AsyncObserver(Generic[T]):
     """An endless iterator of states: the current one at once, and then each that differs.
 
     It waits through outages, also at its start, and logs a warning after each `timeout`. It can
-    skip the states in between. Cancelling a task that reads it loses no state.
+    skip the states in between. Cancelling a task that reads it loses no state. Outside a `with`
+    block, the connection then stays open for 5 s.
     """
 
     def __init__(

@@ -23,6 +23,7 @@ class AsyncWatch:
 
     After `Unavailable`, you can keep reading. After `Compacted`, you cannot. After a fork, parent
     and child each continue from the same position. Cancelling a task that reads it loses no change.
+    Outside a `with` block, the connection then stays open for 5 s.
     """
 
     def __init__(self, nodes: AsyncNodes, keys: dict[str, bytes], start: int | None) -> None:

@@ -40,7 +40,7 @@ def _now() -> float:
 
 
 class Lease:
-    """A lease that lives as long as its `with` block."""
+    """A lease that lives as long as its `with` block. It is renewed three times per `ttl`."""
 
     def __init__(self, nodes: Nodes, id: int, ttl: float, granted: float) -> None:
         self._nodes, self._ttl, self._renewed = nodes, ttl, granted
