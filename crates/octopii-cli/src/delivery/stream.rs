@@ -40,7 +40,8 @@ const STRICT_SUBSTITUTIONS: &str = "shopt -s inherit_errexit 2>/dev/null || :; "
 
 /// Exit code of a shell after SIGPIPE has ended a step.
 const BROKEN_PIPE: i32 = 141;
-const AFTER_HEAD: &str = ". A reader such as `head` has ended a pipe early: to allow that, write `(STEP || true) | head`";
+const AFTER_HEAD: &str = ". A reader such as `head` has ended a pipe early: to allow that, write \
+    `(STEP || [ $? = 141 ]) | head`";
 
 /// Origin of a stream.
 #[derive(Debug, Clone, PartialEq)]

@@ -18,7 +18,7 @@ use crate::exit::Failure;
 /// Maximum size of a list in bytes.
 const MAX_LIST: usize = 64 << 20;
 
-/// UTF-16 without its mark looks like a list of `find -print0`.
+/// UTF-16 without its mark looks like single letters in a list of `find -print0`.
 const HAS_NUL: &str =
     ". The list was split at its NUL characters: if it is in UTF-16, save it as UTF-8";
 
@@ -73,8 +73,9 @@ impl PathList {
                 // The message must not quote a key.
                 Err(why) => {
                     check_is_text(&self.file, &self.bytes)?;
+                    let is_letter = line.len() == 1 && self.bytes.contains(&0);
+                    let hint = if is_letter { HAS_NUL } else { "" };
                     let line = display_path(as_path(&line[..line.len().min(300)]));
-                    let hint = if self.bytes.contains(&0) { HAS_NUL } else { "" };
                     return Err(failure(&self.file, format!("line {number}, {line}: {why}{hint}")));
                 }
             };

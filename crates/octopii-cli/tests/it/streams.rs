@@ -47,7 +47,7 @@ fn output_of_a_command_is_kept_only_after_success() {
     }
     // Without a shell that has `pipefail`, the command is refused.
     assert_eq!(send("false | cat").status.code(), Some(1));
-    failed(&send("sh -c 'kill -PIPE $$'; echo end"), 1, "`(STEP || true) | head`");
+    failed(&send("sh -c 'kill -PIPE $$'; echo end"), 1, "(STEP || [ $? = 141 ])");
     failed(&send(" "), 1, "is empty");
     assert_eq!(dump(&home), "good");
     succeeded(&send("echo one; sleep 0.3; echo two"));
