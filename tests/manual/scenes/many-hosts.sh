@@ -9,7 +9,8 @@ for host in web{1..3}; do ssh $host "mkdir logs && echo $host >logs/access.log";
 status=0
 octopii send -n -c --delete --exit-code site web{1..3}:/srv || status=$?
 test $status = 7
-octopii send -c --delete site web{1..3}:/srv
+ssh web3 chmod 600 /srv/site/main.css
+octopii send -p -c --delete site web{1..3}:/srv
 octopii send -n -c --delete --exit-code site web{1..3}:/srv
 #> end
 for host in web{1..3}; do test "$(<all/$host/logs/access.log)" = $host; done
