@@ -69,6 +69,7 @@ mod digest;
 mod directory;
 mod error;
 mod fanout;
+mod further_files;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -17,6 +17,7 @@ use octopii_vfs::{FileHandle, LockGuard, Vfs, VfsLayer};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use crate::further_files::{FURTHER_FILES, FurtherFiles};
 use crate::peer_address::PeerAddress;
 use crate::protocol::abort::AbortFlag;
 use crate::recent_addresses::RecentAddresses;
@@ -40,8 +41,8 @@ pub struct TransferOptions {
     ///
     /// Each chunk takes up to 13 MiB, and up to 14 MiB more if its blocks are compressed or refer
     /// to an older version. A relayed chunk keeps up to 16 MiB of such blocks. The windows of the
-    /// transport are not included. A directory can also receive two large files at once, which take
-    /// the memory of a chunk each.
+    /// transport are not included. The large files of a directory together take the memory of two
+    /// chunks.
     pub max_incoming: usize,
     /// Maximum total size of the pushed chunks that are being received into memory, in bytes.
     /// Default: 256 MiB.
@@ -143,6 +144,8 @@ pub(crate) struct SharedServiceState {
     pub(crate) stragglers: Arc<RecentAddresses<Instant>>,
     /// One permit for each MiB of [`SEARCH_MEMORY`].
     pub(crate) search_memory: Arc<Semaphore>,
+    pub(crate) further_outgoing: FurtherFiles,
+    pub(crate) further_incoming: FurtherFiles,
     pub(crate) turns: Arc<WeakMap<Address, PeerTurns>>,
     /// Number of sources that have had a file of checkpoints.
     pub(crate) checkpoint_files: Arc<AtomicUsize>,
@@ -173,6 +176,8 @@ impl SharedServiceState {
             behind_full_uplink: Arc::default(),
             stragglers: Arc::default(),
             search_memory: Arc::new(Semaphore::new(SEARCH_MEMORY)),
+            further_outgoing: FurtherFiles::new(FURTHER_FILES),
+            further_incoming: FurtherFiles::new(FURTHER_FILES),
             turns: Arc::default(),
             checkpoint_files: Arc::default(),
             abort: AbortFlag::default(),

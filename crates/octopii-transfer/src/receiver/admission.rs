@@ -7,6 +7,7 @@ use std::time::Duration;
 use octopii_transport::internal::Backoff;
 use octopii_transport::{Connection, NodeId, Right};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::protocol::queued::Queued;
@@ -135,7 +136,13 @@ async fn admit(
         || shared.parents(offer).is_some_and(|parents| parents.may_free_space(offer));
     let mut attempts = 0;
     let mut has_swept = false;
+    let mut space_turn: Option<Arc<Semaphore>> = None;
     loop {
+        let turn = match space_turn {
+            Some(turns) => turns.acquire_owned().await.ok(),
+            None => None,
+        };
+
         // The space can become free between the refusal and the second question.
         let mut could_free_space = may_free_space();
         let accepting =
@@ -145,7 +152,11 @@ async fn admit(
             decided => return decided,
         };
 
-        if could_free_space || may_free_space() {
+        could_free_space |= may_free_space();
+        drop(turn);
+        space_turn = shared.parents(offer).and_then(|parents| parents.space_turn(offer));
+
+        if could_free_space {
             // The file waits without its slot, so that two files that do not fit never wait for
             // each other.
             attempts += 1;

@@ -82,12 +82,16 @@ pub(crate) trait ParentTransfers: Send + Sync {
     /// there is one.
     fn class(&self, offer: &Offer) -> Option<WorkClass>;
 
-    /// Returns the slots for a chunk, or refuses it.
-    fn slots(&self, offer: &Offer) -> Result<Arc<Semaphore>, Refusal>;
+    /// Takes a slot for a chunk if one is free. Refuses a chunk that no transfer has requested.
+    fn take_slot(&self, offer: &Offer) -> Result<Option<TransferSlot>, Refusal>;
 
     /// Returns the disk space that the other running chunks of the same transfer can still take, in
     /// bytes.
     fn promised_space(&self, offer: &Offer) -> u64;
+
+    /// Returns the one permit for a chunk that looks for disk space again. Each such look counts as
+    /// a running chunk, so overlapping ones would never find that no space can become free.
+    fn space_turn(&self, offer: &Offer) -> Option<Arc<Semaphore>>;
 
     /// Returns the layout of the file that the policy has given this hidden name.
     fn layout(&self, offer: &Offer, name: &str) -> StagedFileLayout;
@@ -134,7 +138,7 @@ fn slots_of(class: WorkClass, options: &TransferOptions) -> usize {
     }
 }
 
-fn share(slot: impl Send + Sync + 'static) -> TransferSlot {
+pub(crate) fn share(slot: impl Send + Sync + 'static) -> TransferSlot {
     Arc::new(Box::new(slot))
 }
 
@@ -269,7 +273,7 @@ impl ReceiverState {
     /// Takes a slot for a chunk, or refuses it.
     pub(crate) fn take_slot(&self, offer: &Offer) -> Result<TransferSlot, Refusal> {
         let slot = match self.parents(offer) {
-            Some(parents) => parents.slots(offer)?.try_acquire_owned().ok().map(share),
+            Some(parents) => parents.take_slot(offer)?,
             None => self.slots.try_take().map(share),
         };
         slot.ok_or_else(|| self.queued(offer.peer.node_id, false).to_refusal())

@@ -23,7 +23,7 @@ use crate::weak_map::WeakMap;
 use crate::{TransferError, TransferPlan};
 
 /// Descriptors that a push needs for each peer: a file and its checkpoints, or a directory, one of
-/// its subdirectories and two files.
+/// its subdirectories and its first two files.
 const DESCRIPTORS_PER_PEER: usize = 4;
 
 /// Further peers do not count. They wait for the directory, or get a large file from each other.

@@ -8,8 +8,14 @@ use crate::TransferId;
 /// Purpose of chunks that are large files of a directory.
 pub(crate) const LARGE: &str = "octopii.tree";
 
-/// Maximum number of large files of one directory in transfer.
-pub(crate) const LARGE_AT_ONCE: usize = 2;
+/// Number of large files that a directory can always have in transfer.
+pub(crate) const MIN_LARGE_FILES: usize = 2;
+
+/// The bytes that the large files of one directory can count together while they are in transfer.
+pub(crate) const LARGE_WINDOW: u64 = MIN_LARGE_FILES as u64 * MAX_WEIGHT;
+
+/// The most that one file counts, because the receiver holds no more of it in memory.
+pub(crate) const MAX_WEIGHT: u64 = 12 << 20;
 
 /// Purpose of chunks that contain packs for several receivers.
 pub(crate) const PACKS: &str = "octopii.packs";
@@ -30,6 +36,11 @@ pub(crate) fn chunk_meta(tree: TransferId, which: u64) -> Bytes {
 pub(crate) fn parse_chunk_meta(meta: &[u8]) -> Option<(TransferId, u64)> {
     let (tree, rest) = meta.split_first_chunk()?;
     Some((TransferId(u128::from_le_bytes(*tree)), u64::from_le_bytes(rest.try_into().ok()?)))
+}
+
+/// Returns how much of [`LARGE_WINDOW`] a file of this size takes.
+pub(crate) fn weight(size: u64) -> u64 {
+    size.clamp(SMALL, MAX_WEIGHT)
 }
 
 /// Returns whether a file of this size is sent in a pack.

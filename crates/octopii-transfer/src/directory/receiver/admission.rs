@@ -298,6 +298,7 @@ fn register(
         superseded: Notify::new(),
         hash_cache: disk.terms().hash_cache.clone(),
         packs_places: Arc::new(Semaphore::new(PACKS_AT_ONCE)),
+        space_turn: Arc::new(Semaphore::new(1)),
         packs: Arc::clone(&disk.packs),
         observer: disk.policy.clone().map(observer),
     };

@@ -20,7 +20,7 @@ use crate::directory::protocol::chunk::{
     MAX_PACKS, PACKS, PACKS_AT_ONCE, is_small, parse_chunk_meta,
 };
 use crate::receiver::partial::name::PartialName;
-use crate::receiver::state::{ParentTransfers, ReceiverState};
+use crate::receiver::state::{ParentTransfers, ReceiverState, TransferSlot, share};
 use crate::receiver::write::layout::StagedFileLayout;
 use crate::{
     AckLevel, Destination, Digest, Existing, FailureCode, Location, Offer, ReceivePolicy,
@@ -47,6 +47,8 @@ pub(crate) struct TreeSession {
     pub(crate) superseded: Notify,
     /// Permits for chunks of packs.
     pub(crate) packs_places: Arc<Semaphore>,
+    /// See [`ParentTransfers::space_turn`].
+    pub(crate) space_turn: Arc<Semaphore>,
     pub(crate) packs: Arc<ReceivedPacks>,
     pub(crate) hash_cache: HashCache,
     pub(crate) observer: Option<ProgressObserver>,
@@ -188,12 +190,12 @@ impl ParentTransfers for TreeSessions {
         self.find(offer).map(|(session, _)| session.class)
     }
 
-    fn slots(&self, offer: &Offer) -> Result<Arc<Semaphore>, Refusal> {
-        let (session, entry) = self.find(offer).ok_or_else(not_asked_for)?;
+    fn take_slot(&self, offer: &Offer) -> Result<Option<TransferSlot>, Refusal> {
+        let (session, _) = self.find(offer).ok_or_else(not_asked_for)?;
         Ok(if offer.purpose == PACKS {
-            Arc::clone(&session.packs_places)
+            Arc::clone(&session.packs_places).try_acquire_owned().ok().map(share)
         } else {
-            session.awaited.offer(entry)
+            session.awaited.take_slot(offer.size.unwrap_or(0)).map(share)
         })
     }
 
@@ -201,7 +203,12 @@ impl ParentTransfers for TreeSessions {
         if offer.purpose == PACKS {
             return 0;
         }
-        self.find(offer).map_or(0, |(session, entry)| session.awaited.offered_beside(entry))
+        let running = self.find(offer).map_or(0, |(session, _)| session.awaited.running_bytes());
+        running.saturating_sub(offer.size.unwrap_or(0))
+    }
+
+    fn space_turn(&self, offer: &Offer) -> Option<Arc<Semaphore>> {
+        self.find(offer).map(|(session, _)| Arc::clone(&session.space_turn))
     }
 
     fn layout(&self, offer: &Offer, name: &str) -> StagedFileLayout {

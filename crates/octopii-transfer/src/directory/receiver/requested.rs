@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use octopii_vfs::{DirHandle, FileHandle, Timestamp};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use super::metadata::Metadata;
 use crate::Digest;
-use crate::directory::protocol::chunk::{LARGE_AT_ONCE, is_small};
+use crate::directory::protocol::chunk::{LARGE_WINDOW, MIN_LARGE_FILES, is_small, weight};
+use crate::further_files::{FurtherFile, FurtherFiles};
 use crate::receiver::write::layout::StagedFileLayout;
 
 /// Length of the part of a [hidden name](RequestedFile::hidden_name) that all versions of a file
@@ -102,24 +102,39 @@ pub(crate) struct RequestedFiles {
     pub(crate) requested_bytes: AtomicU64,
     /// That of all these files.
     missing_bytes: AtomicU64,
-    /// Sizes of the large ones that the sender has offered.
-    offered: Mutex<BTreeMap<u64, u64>>,
     /// Entries of the files that have arrived.
     arrived: Mutex<BTreeSet<u64>>,
-    /// Permits for large files. They replace the permits of the service, because the directory
-    /// already has one.
-    places: Arc<Semaphore>,
+    /// Sizes of the large files that are being received.
+    running: Mutex<Vec<u64>>,
+    further_files: FurtherFiles,
+}
+
+/// The right of a large file to be received. It replaces a slot of the service, because the
+/// directory already has one.
+pub(crate) struct LargeFileSlot {
+    files: Arc<RequestedFiles>,
+    size: u64,
+    _further: Option<FurtherFile>,
+}
+
+impl Drop for LargeFileSlot {
+    fn drop(&mut self) {
+        let mut running = self.files.running.lock();
+        if let Some(at) = running.iter().position(|size| *size == self.size) {
+            running.swap_remove(at);
+        }
+    }
 }
 
 impl RequestedFiles {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(further_files: FurtherFiles) -> Self {
         Self {
             files: Mutex::default(),
             requested_bytes: AtomicU64::default(),
             missing_bytes: AtomicU64::default(),
-            offered: Mutex::default(),
             arrived: Mutex::default(),
-            places: Arc::new(Semaphore::new(LARGE_AT_ONCE)),
+            running: Mutex::default(),
+            further_files,
         }
     }
 
@@ -146,24 +161,25 @@ impl RequestedFiles {
         self.files.lock().entry(entry).and_modify(|file| file.basis = basis);
     }
 
-    /// Records the offer of a large file, and returns the permits for it.
-    pub(crate) fn offer(&self, entry: u64) -> Arc<Semaphore> {
-        let files = self.files.lock();
-        self.offered.lock().extend(files.get(&entry).map(|file| (entry, file.size)));
-        Arc::clone(&self.places)
+    /// Returns a slot for a large file, if it fits beside the running ones.
+    pub(crate) fn take_slot(self: &Arc<Self>, size: u64) -> Option<LargeFileSlot> {
+        let mut running = self.running.lock();
+        let taken: u64 = running.iter().copied().map(weight).sum();
+        if taken + weight(size) > LARGE_WINDOW {
+            return None;
+        }
+        let further = if running.len() < MIN_LARGE_FILES {
+            None
+        } else {
+            Some(self.further_files.try_take()?)
+        };
+        running.push(size);
+        Some(LargeFileSlot { files: Arc::clone(self), size, _further: further })
     }
 
-    /// Returns the size of the largest file that can be running beside this one, which has its
-    /// permit.
-    pub(crate) fn offered_beside(&self, entry: u64) -> u64 {
-        let is_alone = self.places.available_permits() + 1 >= LARGE_AT_ONCE;
-        let offered = self.offered.lock();
-        offered
-            .iter()
-            .filter(|(other, _)| !is_alone && **other != entry)
-            .map(|(_, size)| *size)
-            .max()
-            .unwrap_or(0)
+    /// Returns the total size of the large files that have a slot.
+    pub(crate) fn running_bytes(&self) -> u64 {
+        self.running.lock().iter().copied().fold(0, u64::saturating_add)
     }
 
     /// Takes a file that has arrived. It is in progress until [`settle`](Self::settle) or
@@ -173,7 +189,6 @@ impl RequestedFiles {
         self.missing_bytes.fetch_sub(wanted.size, Ordering::Relaxed);
         self.requested_bytes
             .fetch_sub(if is_small(wanted.size) { wanted.size } else { 0 }, Ordering::Relaxed);
-        self.offered.lock().remove(&entry);
         self.arrived.lock().insert(entry);
         Some(wanted)
     }
@@ -185,8 +200,8 @@ impl RequestedFiles {
 
     /// Returns whether files are on the disk beside the older versions that they will replace.
     pub(crate) fn are_in_progress(&self) -> bool {
-        // In this order, because a large file arrives before it returns its permit.
-        self.places.available_permits() < LARGE_AT_ONCE || !self.arrived.lock().is_empty()
+        // In this order, because a large file arrives before it returns its slot.
+        !self.running.lock().is_empty() || !self.arrived.lock().is_empty()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -203,5 +218,27 @@ impl RequestedFiles {
             .fetch_add(if is_small(wanted.size) { wanted.size } else { 0 }, Ordering::Relaxed);
         self.missing_bytes.fetch_add(wanted.size, Ordering::Relaxed);
         self.files.lock().insert(entry, wanted);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_files_are_limited_by_their_sizes_and_by_other_directories() {
+        let further_files = FurtherFiles::new(3);
+        let directory = || Arc::new(RequestedFiles::new(further_files.clone()));
+        let fill = |files: &Arc<RequestedFiles>, size| {
+            Vec::from_iter(std::iter::from_fn(|| files.take_slot(size)))
+        };
+        let first = directory();
+        assert_eq!(fill(&first, u64::MAX).len(), 2);
+        assert!(!first.are_in_progress());
+
+        let slots = fill(&first, 6 << 20);
+        assert_eq!(slots.len(), 4);
+        assert_eq!(first.running_bytes(), 24 << 20);
+        assert_eq!(fill(&directory(), 2 << 20).len(), 3);
     }
 }

@@ -5,6 +5,7 @@
 //! The sender keeps no state of entries that have an outcome, and `WINDOW` limits the others.
 
 mod files;
+mod large_window;
 pub(super) mod pending;
 
 use std::ffi::OsString;

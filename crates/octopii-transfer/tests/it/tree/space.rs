@@ -6,10 +6,12 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use octopii_testkit::simulated;
+use octopii_testkit::{DEADLINE, simulated};
 use octopii_transfer::{FailureReason, TransferOptions};
 use octopii_vfs::{RealVfs, Vfs, VfsLayer};
+use tokio::time::timeout;
 
 use super::raw_tree::{RawTree, content, end, file};
 use super::{counts, failures, put, read_tree};
@@ -81,6 +83,59 @@ async fn update_needs_room_for_one_file() {
         assert!(read_tree(&a.tree()) == read_tree(&b.inbox().join("tree")));
         assert!(disk.most_used.load(Ordering::Relaxed) <= capacity);
     }
+}
+
+/// The sender has more files in transfer than the disk has room for.
+#[simulated]
+async fn many_large_files_take_turns_on_a_full_disk() {
+    let size = MIB + 1;
+    let capacity = 16 * size + 5 * size / 2;
+    let (a, b, disk) = nodes(capacity);
+    for version in [1, 2] {
+        for n in 0..16 {
+            put(&a.tree(), &n.to_string(), &vec![version; size as usize + usize::from(version)]);
+        }
+        let report = a.send_tree(&b).await.unwrap();
+        assert_eq!((failures(&report), report.stored), (vec![], 16));
+    }
+    assert!(read_tree(&a.tree()) == read_tree(&b.inbox().join("tree")));
+    assert!(disk.most_used.load(Ordering::Relaxed) <= capacity);
+}
+
+/// Becomes full and slow when this directory has 12 MiB.
+#[derive(Debug, Default)]
+struct SlowWhenFull(OnceLock<PathBuf>);
+
+impl VfsLayer for SlowWhenFull {
+    fn inner(&self) -> &dyn Vfs {
+        &RealVfs
+    }
+
+    fn free_space(&self, _: &Path) -> io::Result<u64> {
+        if used(self.0.get().unwrap()) < 12 * MIB {
+            return Ok(u64::MAX / 2);
+        }
+        std::thread::sleep(Duration::from_millis(100));
+        Ok(RESERVE)
+    }
+}
+
+/// While one of the waiting files looks for space, the others must not hope that it frees some.
+#[tokio::test(flavor = "multi_thread")]
+async fn many_files_give_up_on_a_slow_and_full_disk() {
+    let disk = Arc::new(SlowWhenFull::default());
+    let a = Node::new(1);
+    let b = Node::with(2, disk.clone(), TransferOptions { min_free_space: RESERVE, ..quick() });
+    disk.0.set(b.inbox()).unwrap();
+    b.open_trees(|inbox| inbox);
+    for n in 0..32 {
+        put(&a.tree(), &n.to_string(), &vec![1; MIB as usize + 1]);
+    }
+
+    let report = timeout(2 * DEADLINE, a.send_tree(&b)).await.unwrap().unwrap();
+    let failed = failures(&report);
+    assert!(failed.len() >= 8 && report.stored >= 8, "{report:?}");
+    assert!(failed.iter().all(|(_, reason)| *reason == FailureReason::StorageFull), "{failed:?}");
 }
 
 /// Files that do not fit must not wait for each other, and their content is not sent.

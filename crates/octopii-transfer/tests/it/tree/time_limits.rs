@@ -7,7 +7,7 @@ use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_transfer::{ChunkSource, Existing, TransferError, TransferOptions};
 use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::put;
 use super::raw_tree::{ALIVE, READY, REFUSE, RawTree, end, file, open_message, opening, verdicts};
@@ -121,6 +121,45 @@ async fn slow_link_is_no_stall() {
 
     put(&sender.tree(), "f", &data);
     sender.transfer.send_tree(receiver.addr(), sender.tree(), options("tree")).await.unwrap();
+}
+
+/// Two at a time, these files would need 36 round trips.
+#[simulated]
+async fn large_files_share_the_round_trips_of_a_far_link() {
+    let sender = Node::new(1);
+    let receiver = Node::new(2);
+    receiver.open_trees(|inbox| inbox);
+    let latency = Duration::from_millis(50);
+    for node in [&sender, &receiver] {
+        loopback::set_link(node.addr(), Link { latency, ..Link::default() });
+    }
+    for n in 0..36 {
+        put(&sender.tree(), &n.to_string(), &vec![n; (1 << 20) + 1]);
+    }
+
+    let start = Instant::now();
+    let report = sender.send_tree(&receiver).await.unwrap();
+    assert_eq!(report.stored, 36);
+    let round_trips = start.elapsed().div_duration_f64(2 * latency);
+    assert!(round_trips < 30.0, "{round_trips}");
+}
+
+/// Together, the senders offer more files than the receiver takes at once.
+#[simulated]
+async fn large_file_without_a_slot_needs_no_retry() {
+    let receiver = Node::new(9);
+    receiver.open_trees(|inbox| inbox);
+    let latency = Duration::from_millis(50);
+    loopback::set_link(receiver.addr(), Link { latency, ..Link::default() });
+    let send = async |id| {
+        let sender = Node::new(id);
+        for n in 0..24 {
+            put(&sender.tree(), &n.to_string(), &vec![n + 1; (1 << 20) + 1]);
+        }
+        let options = plan_for("tree").with(|it| it.set_retries(0));
+        sender.transfer.send_tree(receiver.addr(), sender.tree(), options).await.unwrap().stored
+    };
+    assert_eq!(tokio::join!(send(1), send(2), send(3)), (24, 24, 24));
 }
 
 /// The sender of 0.1.6 expects the answer as the first message, and repeats a refused offer.

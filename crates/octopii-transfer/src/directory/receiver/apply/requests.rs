@@ -86,6 +86,7 @@ impl From<PackedFile> for UnpackedFile {
 
 impl FileRequester {
     pub(super) fn new(service: Arc<ReceiverState>, max_bytes: u64, open: &OpenMessage) -> Self {
+        let awaited = Arc::new(RequestedFiles::new(service.further_incoming.clone()));
         Self {
             service,
             max_bytes,
@@ -94,7 +95,7 @@ impl FileRequester {
             wanted_bytes: 0,
             inodes: BTreeMap::new(),
             rooms: BTreeMap::new(),
-            awaited: Arc::new(RequestedFiles::new()),
+            awaited,
             has_bases: false,
         }
     }

@@ -2,16 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::Connection;
 use octopii_vfs::FileHandle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
+use super::large_window::LargeWindow;
 use super::pending::NextFiles;
 use crate::directory::messages::enqueue;
-use crate::directory::protocol::chunk::{LARGE, LARGE_AT_ONCE, chunk_meta, is_small};
+use crate::directory::protocol::chunk::{LARGE, chunk_meta, is_small};
 use crate::directory::protocol::{self, NewFileVersion, RECORDS, SMALL};
 use crate::directory::sender::TreeSender;
 use crate::directory::sender::entry_errors::changed_again;
@@ -44,10 +47,18 @@ pub(super) struct FileSender<'a> {
     buffers: Arc<BufferPool>,
     pace: RateLimiter,
     /// Large files that are sent to this peer only.
-    large: JoinSet<(FileRequest, Result<SentFile, EntryError>)>,
+    large: JoinSet<EndedFile>,
+    window: LargeWindow,
     /// Announced versions of large files that wait for their transfer, by entry.
     opened: BTreeMap<u64, FileHandle>,
     group: Option<GroupRequests>,
+}
+
+/// A large file whose transfer has ended.
+struct EndedFile {
+    file: FileRequest,
+    outcome: Result<SentFile, EntryError>,
+    duration: Duration,
 }
 
 /// Files that this peer has requested from its group.
@@ -105,6 +116,7 @@ impl<'a> FileSender<'a> {
             buffers: Arc::default(),
             pace,
             large: JoinSet::new(),
+            window: LargeWindow::new(sender.shared.further_outgoing.clone()),
             opened: BTreeMap::new(),
             group,
         }
@@ -123,8 +135,8 @@ impl<'a> FileSender<'a> {
                 || self.group.as_ref().is_some_and(|group| group.waiting > 0);
             let has_group = self.group.is_some();
             let is_limited = sender.plan.rate_limit.is_some();
-            let has_room = self.large.len() + self.group.as_ref().map_or(0, |group| group.large)
-                < LARGE_AT_ONCE;
+            let relayed = self.group.as_ref().map_or(0, |group| group.large);
+            let has_room = |size| self.window.make_room(size, relayed);
             // With a rate limit, only one transfer runs at a time. A group needs the requests in
             // order.
             let jobs = match is_limited && is_waiting {
@@ -355,9 +367,12 @@ impl<'a> FileSender<'a> {
         let sent = send_large(Arc::clone(&sender.shared), sender.addr, source, plan);
         // The chunk has an idle timeout of its own.
         let working = sender.activity.working();
+        self.window.start(file.size);
         let sent = async move {
             let _working = working;
-            (file, sent.await)
+            let start = Instant::now();
+            let outcome = sent.await;
+            EndedFile { file, outcome, duration: start.elapsed() }
         };
         self.large.spawn_on(sent, sender.shared.executor.handle());
     }
@@ -370,10 +385,10 @@ impl<'a> FileSender<'a> {
         state.outcome_log.sent_bytes += sent_bytes;
     }
 
-    async fn large_ended(
-        &mut self,
-        (file, outcome): (FileRequest, Result<SentFile, EntryError>),
-    ) -> Result<(), TransferError> {
+    async fn large_ended(&mut self, ended: EndedFile) -> Result<(), TransferError> {
+        let EndedFile { file, outcome, duration } = ended;
+        let sent_bytes = outcome.as_ref().map_or(0, |sent| sent.sent_bytes);
+        self.window.end(file.size, sent_bytes, duration);
         match outcome.map(|sent| self.large_sent(sent)) {
             Ok(()) => Ok(()),
             Err(why) if why.reason == FailureReason::Changed => self.announce(file).await,

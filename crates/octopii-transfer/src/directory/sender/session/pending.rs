@@ -347,7 +347,7 @@ impl TreeSenderState {
     pub(super) fn take_jobs(
         &mut self,
         portion: u64,
-        has_room: bool,
+        has_room: impl FnOnce(u64) -> bool,
         keeps_order: bool,
     ) -> NextFiles {
         let mut similar = Vec::new();
@@ -368,7 +368,9 @@ impl TreeSenderState {
         };
         let first_small = first(&self.small);
         let first_large = first(&self.large);
-        if let Some(job) = self.large.pop_front_if(|job| has_room && job.entry < first_small) {
+        if let Some(job) =
+            self.large.pop_front_if(|job| job.entry < first_small && has_room(job.size))
+        {
             self.sent(job.entry);
             return NextFiles::Large(job);
         }
