@@ -345,13 +345,19 @@ pub(crate) fn display_name(name: impl AsRef<[u8]>) -> String {
 /// They occur only in strings, so the escape preserves the value.
 pub(crate) fn escape_json(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
-    for c in json.chars() {
-        match matches!(c, '\n' | ' '..='~') || display_text(c.to_string()).starts_with(c) {
-            true => escaped.push(c),
-            false => escaped.push_str(&format!("\\u{:04x}", u32::from(c))),
+    let mut rest = json;
+    while let Some(at) = rest.bytes().position(|byte| !matches!(byte, b'\n' | b' '..=b'~')) {
+        let end = rest.ceil_char_boundary(at + 1);
+        let character = &rest[at..end];
+        if display_text(character) == character {
+            escaped.push_str(&rest[..end]);
+        } else {
+            escaped.push_str(&rest[..at]);
+            escaped.extend(character.encode_utf16().map(|unit| format!("\\u{unit:04x}")));
         }
+        rest = &rest[end..];
     }
-    escaped
+    escaped + rest
 }
 
 /// Adds names of files to JSON objects. `json!` panics for a path that is not UTF-8.
