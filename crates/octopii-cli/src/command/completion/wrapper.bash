@@ -1,5 +1,5 @@
 _octopii() {
-    local typed=$2 line=${COMP_LINE-} kind=local word
+    local typed=$2 before=${3-} line=${COMP_LINE-} kind=local word
     local -a remote=() kept=()
     COMPREPLY=()
     {
@@ -8,7 +8,9 @@ _octopii() {
     } < <("${1/#\~\//$HOME/}" tab-candidates bash <<<"${line:0:${COMP_POINT-0}}" 2>/dev/null)
 
     if [[ $kind != remote && ${#remote[@]} = 0 ]]; then
-        _octopii_generated "$@"
+        # bash splits `--option=value` into three words.
+        if [[ $before = = ]]; then before=${COMP_WORDS[COMP_CWORD - 2]}; fi
+        _octopii_generated "$1" "$typed" "$before"
         # Options need a dash. Without any candidate, bash completes a local path.
         for word in ${COMPREPLY[@]+"${COMPREPLY[@]}"}; do
             if [[ $typed = -* || $word != -* ]]; then kept+=("$word"); fi
