@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use octopii::transfer::{Digest, Existing};
 
 use super::http::HttpArgs;
@@ -76,6 +77,7 @@ pub(crate) struct GetArgs {
     pub(crate) by_host: bool,
     /// Store the copy as DEST/NAME
     #[arg(long = "as", value_name = "NAME")]
+    #[arg(value_parser = OsStringValueParser::new().try_map(parse::name))]
     pub(crate) name: Option<OsString>,
     /// Allow --delete even if the source directory is empty, so that everything in the
     /// destination's copy is deleted

@@ -1,5 +1,6 @@
 //! Parsers of argument values. Their errors show the expected form.
 
+use std::ffi::OsStr;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -62,9 +63,9 @@ pub(super) fn rate(text: &str) -> Result<NonZeroU64, String> {
 }
 
 /// Accepts the name of a file or directory, without a path.
-pub(super) fn name(text: &str) -> Result<String, String> {
-    match std::path::Path::new(text).file_name() == Some(text.as_ref()) {
-        true => Ok(text.to_owned()),
+pub(super) fn name<T: AsRef<OsStr>>(text: T) -> Result<T, String> {
+    match std::path::Path::new(&text).file_name() == Some(text.as_ref()) {
+        true => Ok(text),
         false => Err("it should be a name without a slash, such as `app`".to_owned()),
     }
 }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use clap::builder::{StringValueParser, TypedValueParser};
 use clap::{ArgAction, Args, ValueEnum};
 use octopii::internal::CopyLinks;
 use octopii::release::Batch;
@@ -46,7 +47,8 @@ pub(crate) struct SendArgs {
     #[arg(long, value_name = "[USER@]HOST", value_parser = parse::login)]
     pub(crate) from: Option<HostPath>,
     /// Give the copy this name; only for a single file or directory
-    #[arg(long = "as", value_name = "NAME", value_parser = parse::name, conflicts_with_all = ["stdin", "exec"])]
+    #[arg(long = "as", value_name = "NAME", conflicts_with_all = ["stdin", "exec"])]
+    #[arg(value_parser = StringValueParser::new().try_map(parse::name))]
     pub(crate) name: Option<String>,
     /// Allow --delete even if the source directory is empty, so that everything in the
     /// destination's copy is deleted. With --release: run --exec-after even on hosts where this

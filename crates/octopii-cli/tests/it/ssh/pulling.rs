@@ -71,6 +71,11 @@ fn a_host_does_not_choose_the_name_of_a_pull() {
     for source in ["site:", "site:~", "site:."] {
         failed(&scene.run(&["get", "--delete", source]), 1, "--as");
     }
+    let with_slash = scene.run(&["get", "site:", "--as", "a/b"]);
+    assert_eq!(with_slash.status.code(), Some(2));
+    assert!(stderr(&with_slash).contains("a name without a slash"), "{with_slash:?}");
+    let latin1 = OsStr::from_bytes(b"caf\xe9");
+    succeeded(&scene.command(&["get", "site:", "--as"]).arg(latin1).output().unwrap());
     succeeded(&scene.run(&["get", "site:", "--as", "copy"]));
     assert_eq!(scene.text("copy/index.html"), "from the host");
     assert_eq!(scene.text("site/index.html"), "index");
