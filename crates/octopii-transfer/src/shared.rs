@@ -144,6 +144,7 @@ pub(crate) struct SharedServiceState {
     pub(crate) stragglers: Arc<RecentAddresses<Instant>>,
     /// One permit for each MiB of [`SEARCH_MEMORY`].
     pub(crate) search_memory: Arc<Semaphore>,
+    /// These two limits are for all classes together.
     pub(crate) further_outgoing: FurtherFiles,
     pub(crate) further_incoming: FurtherFiles,
     pub(crate) turns: Arc<WeakMap<Address, PeerTurns>>,

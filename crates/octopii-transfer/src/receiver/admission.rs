@@ -7,7 +7,7 @@ use std::time::Duration;
 use octopii_transport::internal::Backoff;
 use octopii_transport::{Connection, NodeId, Right};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::protocol::queued::Queued;
@@ -136,13 +136,8 @@ async fn admit(
         || shared.parents(offer).is_some_and(|parents| parents.may_free_space(offer));
     let mut attempts = 0;
     let mut has_swept = false;
-    let mut space_turn: Option<Arc<Semaphore>> = None;
+    let mut turn = None;
     loop {
-        let turn = match space_turn {
-            Some(turns) => turns.acquire_owned().await.ok(),
-            None => None,
-        };
-
         // The space can become free between the refusal and the second question.
         let mut could_free_space = may_free_space();
         let accepting =
@@ -153,21 +148,30 @@ async fn admit(
         };
 
         could_free_space |= may_free_space();
-        drop(turn);
-        space_turn = shared.parents(offer).and_then(|parents| parents.space_turn(offer));
-
-        if could_free_space {
-            // The file waits without its slot, so that two files that do not fit never wait for
-            // each other.
-            attempts += 1;
-            sleep(SPACE_BACKOFF.jittered(attempts)).await;
-        } else if !has_swept {
-            has_swept = true;
-            sweep_for_space(shared, offer, body).await;
-        } else {
+        if !could_free_space && has_swept {
             return Err(disk_full);
         }
+
+        drop(turn);
+        if could_free_space {
+            // The file waits without its slot, so that files that do not fit never wait for each
+            // other.
+            attempts += 1;
+            sleep(SPACE_BACKOFF.jittered(attempts)).await;
+        }
+        turn = space_turn(shared, offer).await;
+        if !could_free_space {
+            has_swept = true;
+            sweep_for_space(shared, offer, body).await;
+        }
     }
+}
+
+/// Waits until no other file of the same directory sweeps or looks for disk space. Returns `None`
+/// for a chunk of its own.
+async fn space_turn(shared: &ReceiverState, offer: &Offer) -> Option<OwnedSemaphorePermit> {
+    let turns = shared.parents(offer)?.space_turn(offer)?;
+    turns.acquire_owned().await.ok()
 }
 
 /// Refuses a sender whose certificate does not permit files, unless the receiver expects this file.
@@ -317,6 +321,13 @@ async fn try_accept(
     };
 
     let PreparedDestination { content, acceptance, relay_offer, required_digest } = prepared;
+    if let PreparedContent::New(destination) = &content
+        && destination.store.has_reserved_space()
+        && let Some(parents) = shared.parents(&offer)
+    {
+        parents.note_reserved(&offer);
+    }
+
     let is_new = matches!(content, PreparedContent::New(_));
     if !is_new {
         claim = None;

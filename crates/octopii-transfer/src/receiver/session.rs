@@ -89,7 +89,11 @@ pub(crate) async fn serve(receivers: Arc<Receivers>, incoming: Incoming, permit:
                     return answered.close(&shared, recv).await;
                 }
                 Err(refusal) => {
-                    count_refusal(shared.endpoint.monitor(), &refusal);
+                    // The sender of a directory learns from this how many files to offer at once.
+                    let is_pacing = refusal.cause.is_at_limit && shared.has_parents(&body.purpose);
+                    if !is_pacing {
+                        count_refusal(shared.endpoint.monitor(), &refusal);
+                    }
                     protocol::refuse(&refusal)
                 }
             }

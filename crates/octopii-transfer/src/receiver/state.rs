@@ -89,8 +89,11 @@ pub(crate) trait ParentTransfers: Send + Sync {
     /// bytes.
     fn promised_space(&self, offer: &Offer) -> u64;
 
-    /// Returns the one permit for a chunk that looks for disk space again. Each such look counts as
-    /// a running chunk, so overlapping ones would never find that no space can become free.
+    /// Records that the file system has reserved the space for a running chunk.
+    fn note_reserved(&self, offer: &Offer);
+
+    /// Returns the one permit for a chunk that sweeps, or looks for disk space again. Each look
+    /// counts as a running chunk, so overlapping ones would never find that no space can become free.
     fn space_turn(&self, offer: &Offer) -> Option<Arc<Semaphore>>;
 
     /// Returns the layout of the file that the policy has given this hidden name.
@@ -268,6 +271,11 @@ impl ReceiverState {
 
     pub(crate) fn parents(&self, offer: &Offer) -> Option<Arc<dyn ParentTransfers>> {
         self.policies.read().get(&offer.purpose)?.parents.clone()
+    }
+
+    /// Returns whether the chunks with this purpose are parts of larger transfers.
+    pub(crate) fn has_parents(&self, purpose: &str) -> bool {
+        self.policies.read().get(purpose).is_some_and(|installed| installed.parents.is_some())
     }
 
     /// Takes a slot for a chunk, or refuses it.

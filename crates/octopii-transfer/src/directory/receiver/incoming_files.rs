@@ -191,11 +191,11 @@ impl ParentTransfers for TreeSessions {
     }
 
     fn take_slot(&self, offer: &Offer) -> Result<Option<TransferSlot>, Refusal> {
-        let (session, _) = self.find(offer).ok_or_else(not_asked_for)?;
+        let (session, entry) = self.find(offer).ok_or_else(not_asked_for)?;
         Ok(if offer.purpose == PACKS {
             Arc::clone(&session.packs_places).try_acquire_owned().ok().map(share)
         } else {
-            session.awaited.take_slot(offer.size.unwrap_or(0)).map(share)
+            session.awaited.take_slot(entry, offer.size.unwrap_or(0)).map(share)
         })
     }
 
@@ -203,8 +203,15 @@ impl ParentTransfers for TreeSessions {
         if offer.purpose == PACKS {
             return 0;
         }
-        let running = self.find(offer).map_or(0, |(session, _)| session.awaited.running_bytes());
-        running.saturating_sub(offer.size.unwrap_or(0))
+        self.find(offer).map_or(0, |(session, entry)| session.awaited.promised_beside(entry))
+    }
+
+    fn note_reserved(&self, offer: &Offer) {
+        if offer.purpose != PACKS
+            && let Some((session, entry)) = self.find(offer)
+        {
+            session.awaited.note_reserved(entry);
+        }
     }
 
     fn space_turn(&self, offer: &Offer) -> Option<Arc<Semaphore>> {

@@ -104,25 +104,40 @@ pub(crate) struct RequestedFiles {
     missing_bytes: AtomicU64,
     /// Entries of the files that have arrived.
     arrived: Mutex<BTreeSet<u64>>,
-    /// Sizes of the large files that are being received.
-    running: Mutex<Vec<u64>>,
+    running: Mutex<RunningFiles>,
     further_files: FurtherFiles,
+}
+
+/// The large files that are being received.
+#[derive(Debug, Default)]
+struct RunningFiles {
+    files: Vec<RunningFile>,
+    /// One for each file beyond [`MIN_LARGE_FILES`].
+    permits: Vec<FurtherFile>,
+}
+
+#[derive(Debug)]
+struct RunningFile {
+    entry: u64,
+    size: u64,
+    /// Whether the file system has set its space aside.
+    is_reserved: bool,
 }
 
 /// The right of a large file to be received. It replaces a slot of the service, because the
 /// directory already has one.
 pub(crate) struct LargeFileSlot {
-    files: Arc<RequestedFiles>,
-    size: u64,
-    _further: Option<FurtherFile>,
+    requested: Arc<RequestedFiles>,
+    entry: u64,
 }
 
 impl Drop for LargeFileSlot {
     fn drop(&mut self) {
-        let mut running = self.files.running.lock();
-        if let Some(at) = running.iter().position(|size| *size == self.size) {
-            running.swap_remove(at);
+        let RunningFiles { files, permits } = &mut *self.requested.running.lock();
+        if let Some(at) = files.iter().position(|file| file.entry == self.entry) {
+            files.remove(at);
         }
+        permits.truncate(files.len().saturating_sub(MIN_LARGE_FILES));
     }
 }
 
@@ -162,24 +177,31 @@ impl RequestedFiles {
     }
 
     /// Returns a slot for a large file, if it fits beside the running ones.
-    pub(crate) fn take_slot(self: &Arc<Self>, size: u64) -> Option<LargeFileSlot> {
-        let mut running = self.running.lock();
-        let taken: u64 = running.iter().copied().map(weight).sum();
+    pub(crate) fn take_slot(self: &Arc<Self>, entry: u64, size: u64) -> Option<LargeFileSlot> {
+        let RunningFiles { files, permits } = &mut *self.running.lock();
+        let taken: u64 = files.iter().map(|file| weight(file.size)).sum();
         if taken + weight(size) > LARGE_WINDOW {
             return None;
         }
-        let further = if running.len() < MIN_LARGE_FILES {
-            None
-        } else {
-            Some(self.further_files.try_take()?)
-        };
-        running.push(size);
-        Some(LargeFileSlot { files: Arc::clone(self), size, _further: further })
+        if files.len() >= MIN_LARGE_FILES {
+            permits.push(self.further_files.try_take()?);
+        }
+        files.push(RunningFile { entry, size, is_reserved: false });
+        Some(LargeFileSlot { requested: Arc::clone(self), entry })
     }
 
-    /// Returns the total size of the large files that have a slot.
-    pub(crate) fn running_bytes(&self) -> u64 {
-        self.running.lock().iter().copied().fold(0, u64::saturating_add)
+    /// Records that the free space of the disk no longer includes that of this running file.
+    pub(crate) fn note_reserved(&self, entry: u64) {
+        for file in self.running.lock().files.iter_mut().filter(|file| file.entry == entry) {
+            file.is_reserved = true;
+        }
+    }
+
+    /// Returns the free space that the running files beside this one can still take, in bytes.
+    pub(crate) fn promised_beside(&self, entry: u64) -> u64 {
+        let running = self.running.lock();
+        let others = running.files.iter().filter(|file| file.entry != entry && !file.is_reserved);
+        others.map(|file| file.size).fold(0, u64::saturating_add)
     }
 
     /// Takes a file that has arrived. It is in progress until [`settle`](Self::settle) or
@@ -201,7 +223,7 @@ impl RequestedFiles {
     /// Returns whether files are on the disk beside the older versions that they will replace.
     pub(crate) fn are_in_progress(&self) -> bool {
         // In this order, because a large file arrives before it returns its slot.
-        !self.running.lock().is_empty() || !self.arrived.lock().is_empty()
+        !self.running.lock().files.is_empty() || !self.arrived.lock().is_empty()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -230,15 +252,26 @@ mod tests {
         let further_files = FurtherFiles::new(3);
         let directory = || Arc::new(RequestedFiles::new(further_files.clone()));
         let fill = |files: &Arc<RequestedFiles>, size| {
-            Vec::from_iter(std::iter::from_fn(|| files.take_slot(size)))
+            Vec::from_iter((0..).map_while(|entry| files.take_slot(entry, size)))
         };
         let first = directory();
         assert_eq!(fill(&first, u64::MAX).len(), 2);
         assert!(!first.are_in_progress());
 
-        let slots = fill(&first, 6 << 20);
+        let mut slots = fill(&first, 6 << 20);
         assert_eq!(slots.len(), 4);
-        assert_eq!(first.running_bytes(), 24 << 20);
         assert_eq!(fill(&directory(), 2 << 20).len(), 3);
+        slots.drain(..2);
+        assert_eq!(fill(&directory(), 2 << 20).len(), 5);
+    }
+
+    #[test]
+    fn reserved_space_is_not_promised_again() {
+        let files = Arc::new(RequestedFiles::new(FurtherFiles::new(1)));
+        let _slots = [(0, 100 << 30), (1, 2 << 20), (2, 3 << 20)]
+            .map(|(entry, size)| files.take_slot(entry, size).unwrap());
+        assert_eq!(files.promised_beside(2), (100 << 30) + (2 << 20));
+        files.note_reserved(0);
+        assert_eq!(files.promised_beside(2), 2 << 20);
     }
 }

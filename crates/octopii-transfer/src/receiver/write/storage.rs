@@ -173,6 +173,11 @@ pub(crate) enum StorageTarget {
 }
 
 impl ChunkStorage {
+    /// Returns whether the file system has set aside the space for the whole content.
+    pub(crate) fn has_reserved_space(&self) -> bool {
+        matches!(self.target, StorageTarget::File { min_free_space: None, .. })
+    }
+
     /// Returns the partial file, or `None` for memory.
     pub(crate) fn file(&self) -> Option<&PartialFile> {
         match &self.target {

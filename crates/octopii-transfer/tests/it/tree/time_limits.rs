@@ -123,7 +123,7 @@ async fn slow_link_is_no_stall() {
     sender.transfer.send_tree(receiver.addr(), sender.tree(), options("tree")).await.unwrap();
 }
 
-/// Two at a time, these files would need 36 round trips.
+/// Two at a time, these files would need almost 60 round trips.
 #[simulated]
 async fn large_files_share_the_round_trips_of_a_far_link() {
     let sender = Node::new(1);

@@ -30,7 +30,7 @@ use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::transfer_activity::StallGuard;
 use crate::sender::changing::OnChange;
 use crate::sender::session::rate_limit::RateLimiter;
-use crate::{EntryError, FailureReason, TransferError, TransferPlan};
+use crate::{EntryError, FailureReason, Phase, TransferError, TransferPlan};
 
 /// Total size of small files in one request to the group, in bytes.
 const TOGETHER: u64 = 16 << 20;
@@ -354,7 +354,13 @@ impl<'a> FileSender<'a> {
         let mut plan = TransferPlan { node_id, compress, resume, retries, hash_cache, ..plan };
         let large = Arc::clone(&sender.large);
         let entry = file.entry;
-        plan.on_progress(Arc::new(move |now| large.note(entry, &now)));
+        let note_refusal = self.window.start(file.size);
+        plan.on_progress(Arc::new(move |now| {
+            if now.phase == Phase::Queued {
+                note_refusal();
+            }
+            large.note(entry, &now);
+        }));
         let mut source = file.source(&sender.source.root, &sender.source.path);
         source.opened = self.opened.remove(&file.entry);
         if let OnChange::Continue { .. } = file.on_change {
@@ -367,7 +373,6 @@ impl<'a> FileSender<'a> {
         let sent = send_large(Arc::clone(&sender.shared), sender.addr, source, plan);
         // The chunk has an idle timeout of its own.
         let working = sender.activity.working();
-        self.window.start(file.size);
         let sent = async move {
             let _working = working;
             let start = Instant::now();
