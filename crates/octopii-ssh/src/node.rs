@@ -13,7 +13,9 @@ use octopii_files::internal::{
 };
 use octopii_transfer::{FailureCode, INBOX};
 use octopii_transport::internal::Tunnels;
-use octopii_transport::{ConnectError, EndpointOptions, Executor, Identity, Limits, Transport};
+use octopii_transport::{
+    ConnectError, EndpointOptions, Executor, Identity, Limits, NodeId, Transport,
+};
 use tempfile::TempDir;
 
 use super::error::Error;
@@ -116,6 +118,12 @@ pub(super) async fn start(
     let builder = builder.receive(INBOX, refusing).receive_trees(INBOX, refusing);
     let node = configure(builder)?.start(executor).await.map_err(Error::failed)?;
     Ok(TemporaryNode { node, state_dir })
+}
+
+/// Returns the bytes that the open connections have received from `peer`, on all paths.
+pub(super) fn bytes_received_from(node: &FileNode, peer: NodeId) -> u64 {
+    let connections = node.connections().into_iter().filter(|stats| stats.peer.node_id == peer);
+    connections.map(|stats| stats.bytes_received).sum()
 }
 
 /// Opens a new connection through a tunnel. The caller limits the time.

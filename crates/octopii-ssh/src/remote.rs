@@ -36,6 +36,7 @@ use self::probes::HolePuncher;
 use super::error::{Error, ErrorKind};
 use super::machine::real::this_machine;
 use super::machine::{Machine, Superseded};
+use super::node::bytes_received_from;
 use super::protocol::channel::{BoxedReader, BoxedWriter, SshChannel, enlarge, queue, unexpected};
 use super::protocol::message::{MARKER, Message, Pong, Request, SILENCE, Started, Task, VERSION};
 use super::signals::{StopSignal, watchdog};
@@ -221,9 +222,13 @@ async fn attend(
         hole_puncher,
         probes_seen,
     };
+    let own_node = node.clone();
+    let client = request.client;
+    let received = move || bytes_received_from(&own_node, client);
     let serving = node.executor().run(async move {
+        let on_message = |message| responder.handle(message);
         let ended = tokio::select! {
-            ended = channel.carry(&pipe, silence, |message| responder.handle(message)) => ended,
+            ended = channel.carry(&pipe, silence, received, on_message) => ended,
             ended = takeover::until_superseded(superseded) => ended,
         };
         responder.end();

@@ -1,10 +1,12 @@
 //! Messages on an ssh connection, beside the datagrams of its pipe.
 
+use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
 use octopii_transport::internal::pipe::{self, FrameKind, FrameReader, Pipe};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::time::{Instant, sleep};
 
 use super::message::{Message, Request};
 
@@ -40,17 +42,29 @@ impl SshChannel {
 
     /// Returns a future that moves the frames of `pipe`, until the other side closes the channel or
     /// sends nothing for `silence`.
+    ///
+    /// `received` counts the bytes from that side on all paths. On a full link, its data over UDP
+    /// can hold up ssh for half a minute, which is no silence.
     pub(crate) fn carry(
         self,
         pipe: &Pipe,
         silence: Duration,
+        received: impl Fn() -> u64,
         mut on_message: impl FnMut(Message) -> io::Result<()>,
     ) -> impl Future<Output = io::Result<()>> {
-        pipe.connect(self.frames, self.writer, silence, move |kind, body| match kind {
-            FrameKind::Message => on_message(serde_json::from_slice(body)?),
-            FrameKind::Datagram | FrameKind::Plain | FrameKind::Padding => Ok(()),
-            FrameKind::Job => Err(unexpected()),
-        })
+        let moving =
+            pipe.connect(self.frames, self.writer, silence, move |kind, body| match kind {
+                FrameKind::Message => on_message(serde_json::from_slice(body)?),
+                FrameKind::Datagram | FrameKind::Plain | FrameKind::Padding => Ok(()),
+                FrameKind::Job => Err(unexpected()),
+            });
+        async move {
+            tokio::select! {
+                biased;
+                ended = moving => ended,
+                never = note_arrivals(pipe, silence / 4, received) => match never {},
+            }
+        }
     }
 
     /// Sends a message, and further encoded `frames` in the same write.
@@ -106,6 +120,18 @@ impl SshChannel {
     }
 }
 
+/// Tells `pipe` of each `interval` in which the number of `received` bytes has grown.
+async fn note_arrivals(pipe: &Pipe, interval: Duration, received: impl Fn() -> u64) -> Infallible {
+    loop {
+        let start = Instant::now();
+        let before = received();
+        sleep(interval).await;
+        if received() > before {
+            pipe.note_peer_was_heard(start);
+        }
+    }
+}
+
 /// Enlarges the buffer of a pipe of the kernel, so that the processes at its ends wait less for
 /// each other.
 #[cfg(target_os = "linux")]
@@ -122,4 +148,28 @@ pub(crate) fn enlarge(_: impl std::os::fd::AsFd) {}
 
 pub(crate) fn unexpected() -> io::Error {
     io::Error::other("the other side has sent an unexpected message")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the seconds after which a silent ssh counts as lost, if UDP delivers for this long.
+    async fn seconds_until_lost(seconds_of_udp: u64) -> u64 {
+        let (reader, _silent) = tokio::io::duplex(1);
+        let channel = SshChannel::new(reader, tokio::io::sink());
+        let start = Instant::now();
+        let received = || start.elapsed().as_secs().min(seconds_of_udp);
+        let silence = Duration::from_secs(20);
+        let error = channel.carry(&Pipe::default(), silence, received, |_| Ok(())).await;
+        assert_eq!(error.unwrap_err().to_string(), "no answer for 20s");
+        start.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_ssh_is_not_lost_while_udp_delivers() {
+        assert_eq!(seconds_until_lost(0).await, 20);
+        assert_eq!(seconds_until_lost(3).await, 20);
+        assert_eq!(seconds_until_lost(102).await, 120);
+    }
 }

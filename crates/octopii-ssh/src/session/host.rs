@@ -29,6 +29,7 @@ use crate::login::backoff::{LOST_DELAY, LoginBackoff};
 use crate::login::history::LoginHistory;
 use crate::login::{Login, LoginManager};
 use crate::machine::login::LoginProcess;
+use crate::node::bytes_received_from;
 use crate::node::tunnel::Tunnel;
 use crate::paths::address::HostPath;
 use crate::paths::advice::ADVICE;
@@ -37,8 +38,11 @@ use crate::protocol::message::{Message, Pong, Request};
 use crate::protocol::probe::ProbeTokens;
 use crate::protocol::transport::Transport;
 
-/// Time without an answer to the pings after which other hosts no longer wait for this one.
+/// Time without an answer after which other hosts no longer wait for this one.
 const SILENT: Duration = Duration::from_secs(5);
+
+/// Data that arrives this soon after the latest pong can be the last of a dead host.
+const LAST_DATA: Duration = Duration::from_secs(2);
 
 /// What the hosts of a command share.
 pub(super) struct SessionContext {
@@ -238,7 +242,9 @@ impl HostSupervisor {
         let Login { process, channel, started, settings, answer_time } = login;
         let pipe = Arc::clone(&tunnel.pipe);
         let (pongs, latest) = watch::channel(Pong::default());
-        let moving = channel.carry(&pipe, request.silence + LOST_DELAY, |message| match message {
+        let received = || self.bytes_received();
+        let silence = request.silence + LOST_DELAY;
+        let moving = channel.carry(&pipe, silence, received, |message| match message {
             Message::Pong(pong) => {
                 pongs.send_replace(pong);
                 Ok(())
@@ -302,10 +308,19 @@ impl HostSupervisor {
         Some(Error::lost(reason))
     }
 
-    /// Notes whether the host answers its pings.
+    fn bytes_received(&self) -> u64 {
+        bytes_received_from(self.node(), self.node_id)
+    }
+
+    /// Notes whether the host answers its pings, or sends anything else.
     async fn watch_silence(&self, mut pongs: watch::Receiver<Pong>) -> Infallible {
         loop {
-            let is_silent = timeout(SILENT, pongs.changed()).await.is_err();
+            let mut is_silent = timeout(LAST_DATA, pongs.changed()).await.is_err();
+            if is_silent {
+                let received = self.bytes_received();
+                is_silent = timeout(SILENT - LAST_DATA, pongs.changed()).await.is_err()
+                    && self.bytes_received() <= received;
+            }
             self.state.send_if_modified(|state| {
                 std::mem::replace(&mut state.is_silent, is_silent) != is_silent
             });

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 pub use self::frame::{FrameKind, decode, encode};
 use self::plain::PlainQueues;
@@ -60,6 +60,8 @@ pub struct Pipe {
     arrived: mpsc::Sender<Bytes>,
     incoming: Mutex<mpsc::Receiver<Bytes>>,
     plain: PlainQueues,
+    /// See [`note_peer_was_heard`](Self::note_peer_was_heard).
+    heard: Mutex<Option<Instant>>,
     is_loop: bool,
 }
 
@@ -99,6 +101,7 @@ impl Pipe {
             arrived,
             incoming: Mutex::new(incoming),
             plain: PlainQueues::default(),
+            heard: Mutex::default(),
             is_loop,
         }
     }
@@ -115,7 +118,7 @@ impl Pipe {
     ) -> impl Future<Output = io::Result<()>> {
         self.outgoing.lock().get_or_insert_default();
         let reading = async move {
-            while let Some((kind, body)) = frames.next(silence).await? {
+            while let Some((kind, body)) = frames.next_while_heard(silence, &self.heard).await? {
                 inspect(kind, &body)?;
                 match kind {
                     FrameKind::Datagram => {
@@ -153,6 +156,12 @@ impl Pipe {
             self.reset(None);
             ended
         }
+    }
+
+    /// Records that the peer has sent something at this `time` or later, on any path. The silence
+    /// of the stream does not count before then.
+    pub fn note_peer_was_heard(&self, time: Instant) {
+        *self.heard.lock() = Some(time);
     }
 
     /// Lets each of the first writes wait a moment for further frames. For a stream that passes a
@@ -250,6 +259,16 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Returns `None` at the end of the stream. Fails if nothing arrives for `silence`.
     pub async fn next(&mut self, silence: Duration) -> io::Result<Option<(FrameKind, Bytes)>> {
+        self.next_while_heard(silence, &Mutex::new(None)).await
+    }
+
+    /// Like [`next`](Self::next), but also waits for `silence` after the time in `heard`.
+    async fn next_while_heard(
+        &mut self,
+        silence: Duration,
+        heard: &Mutex<Option<Instant>>,
+    ) -> io::Result<Option<(FrameKind, Bytes)>> {
+        let mut wait = silence;
         loop {
             if let Some(frame) = decode(&mut self.buffer)? {
                 return Ok(Some(frame));
@@ -264,11 +283,16 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             if size < BUFFER {
                 self.buffers.shrink();
             }
-            let silent =
-                |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer for {silence:?}"));
-            self.latest = timeout(silence, self.reader.read_buf(&mut self.buffer))
-                .await
-                .map_err(silent)??;
+            let Ok(read) = timeout(wait, self.reader.read_buf(&mut self.buffer)).await else {
+                wait = silence.saturating_sub(heard.lock().map_or(silence, |time| time.elapsed()));
+                if wait.is_zero() {
+                    let message = format!("no answer for {silence:?}");
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, message));
+                }
+                continue;
+            };
+            self.latest = read?;
+            wait = silence;
             if self.latest == 0 {
                 return Ok(None);
             }
