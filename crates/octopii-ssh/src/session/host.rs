@@ -3,6 +3,7 @@
 mod path;
 mod pinger;
 mod search;
+mod silence;
 mod trial;
 mod udp_watch;
 
@@ -10,17 +11,17 @@ use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use octopii_files::internal::FileNode;
 use octopii_transport::NodeId;
 use octopii_transport::internal::Tunnels;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use self::path::PathSelector;
 use self::pinger::SshPinger;
+use self::silence::stays_silent;
 use super::remote_host::HostState;
 use crate::delegation::Delegation;
 use crate::error::Error;
@@ -37,12 +38,6 @@ use crate::protocol::channel::unexpected;
 use crate::protocol::message::{Message, Pong, Request};
 use crate::protocol::probe::ProbeTokens;
 use crate::protocol::transport::Transport;
-
-/// Time without an answer after which other hosts no longer wait for this one.
-const SILENT: Duration = Duration::from_secs(5);
-
-/// Data that arrives this soon after the latest pong can be the last of a dead host.
-const LAST_DATA: Duration = Duration::from_secs(2);
 
 /// What the hosts of a command share.
 pub(super) struct SessionContext {
@@ -315,12 +310,7 @@ impl HostSupervisor {
     /// Notes whether the host answers its pings, or sends anything else.
     async fn watch_silence(&self, mut pongs: watch::Receiver<Pong>) -> Infallible {
         loop {
-            let mut is_silent = timeout(LAST_DATA, pongs.changed()).await.is_err();
-            if is_silent {
-                let received = self.bytes_received();
-                is_silent = timeout(SILENT - LAST_DATA, pongs.changed()).await.is_err()
-                    && self.bytes_received() <= received;
-            }
+            let is_silent = stays_silent(&mut pongs, || self.bytes_received()).await;
             self.state.send_if_modified(|state| {
                 std::mem::replace(&mut state.is_silent, is_silent) != is_silent
             });

@@ -231,7 +231,7 @@ impl PathSelector<'_> {
         self.connections().map(|stats| stats.bytes_sent + stats.bytes_received).sum()
     }
 
-    pub(super) fn connections(&self) -> impl Iterator<Item = PeerStats> {
+    fn connections(&self) -> impl Iterator<Item = PeerStats> {
         let all = self.host.node().connections();
         all.into_iter().filter(|stats| stats.peer.node_id == self.host.node_id)
     }

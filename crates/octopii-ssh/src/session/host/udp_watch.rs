@@ -110,8 +110,7 @@ impl PathSelector<'_> {
 
     /// Returns the bytes that have arrived, in both directions.
     fn delivered_bytes(&self) -> u64 {
-        let received: u64 = self.connections().map(|stats| stats.bytes_received).sum();
-        self.sent().delivered + received
+        self.sent().delivered + self.host.bytes_received()
     }
 
     /// Begins a trial, or returns to UDP.
