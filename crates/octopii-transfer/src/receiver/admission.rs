@@ -147,22 +147,21 @@ async fn admit(
             decided => return decided,
         };
 
-        could_free_space |= may_free_space();
-        if !could_free_space && has_swept {
-            return Err(disk_full);
-        }
-
-        drop(turn);
-        if could_free_space {
-            // The file waits without its slot, so that files that do not fit never wait for each
-            // other.
+        if could_free_space || may_free_space() {
+            // The file waits without its slot and its turn, so that files that do not fit never
+            // wait for each other.
+            drop(turn);
             attempts += 1;
             sleep(SPACE_BACKOFF.jittered(attempts)).await;
-        }
-        turn = space_turn(shared, offer).await;
-        if !could_free_space {
+            turn = space_turn(shared, offer).await;
+        } else if !has_swept {
+            if turn.is_none() {
+                turn = space_turn(shared, offer).await;
+            }
             has_swept = true;
             sweep_for_space(shared, offer, body).await;
+        } else {
+            return Err(disk_full);
         }
     }
 }

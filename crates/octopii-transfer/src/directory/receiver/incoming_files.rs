@@ -195,7 +195,9 @@ impl ParentTransfers for TreeSessions {
         Ok(if offer.purpose == PACKS {
             Arc::clone(&session.packs_places).try_acquire_owned().ok().map(share)
         } else {
-            session.awaited.take_slot(entry, offer.size.unwrap_or(0)).map(share)
+            // The size in the offer is not checked yet. The policy refuses a file that is not wanted.
+            let size = session.awaited.get(entry).map_or(0, |wanted| wanted.size);
+            session.awaited.take_slot(entry, size).map(share)
         })
     }
 

@@ -160,6 +160,7 @@ async fn large_file_without_a_slot_needs_no_retry() {
         sender.transfer.send_tree(receiver.addr(), sender.tree(), options).await.unwrap().stored
     };
     assert_eq!(tokio::join!(send(1), send(2), send(3)), (24, 24, 24));
+    assert_eq!(receiver.endpoint.monitor().limit_hits()["transfers"], 0, "no cause for an alert");
 }
 
 /// The sender of 0.1.6 expects the answer as the first message, and repeats a refused offer.
