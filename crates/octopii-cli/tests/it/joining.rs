@@ -136,7 +136,9 @@ fn node_joins_with_token_and_rotates_its_key() {
     assert_ne!(before, after);
     assert_eq!(identity.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(node.line()["event"], "ready");
-    std::fs::write(&identity, before).unwrap();
+    let issue = ["cluster", "issue", "--id", &id, "--role", "member", "--out", "issued.pem"];
+    succeeded(&cluster.home.run(&issue));
+    std::fs::rename(cluster.home.path().join("issued.pem"), &identity).unwrap();
     signal(node.child.id(), Signal::HUP);
     let printed = node.line();
     assert_eq!(

@@ -10,7 +10,7 @@ use crate::identity::revocation::{
     AddedRevocations, Revocation, RevocationList, RevocationSubject, SignerKey, TrustedAuthorities,
     VerifiedRevocation,
 };
-use crate::{Connection, IdentityError, Limits, NodeId, PeerRole};
+use crate::{Connection, Identity, IdentityError, Limits, NodeId, PeerRole};
 
 /// Number of connections of one node id that get the whole [`Limits::connection_window`]. Two nodes
 /// have several for a moment if they dial at the same time, or after a restart.
@@ -42,9 +42,7 @@ struct ConnectionTableState {
 
 impl ConnectionTableState {
     fn is_revoked(&self, certificate: &PeerCertificate) -> bool {
-        let peer = certificate.peer();
-        self.revoked.covers(&peer, &certificate.hash())
-            || self.revoked.is_superseded(&peer, certificate.generation())
+        self.revoked.refuses(&certificate.peer(), &certificate.hash(), certificate.generation())
     }
 
     /// Takes all rights from a removed member, or gives them back. Returns whether it has just lost
@@ -153,6 +151,10 @@ impl ConnectionTable {
 
     pub(crate) fn revoked(&self) -> Vec<Revocation> {
         self.inner.lock().revoked.entries()
+    }
+
+    pub(crate) fn is_revoked(&self, identity: &Identity) -> bool {
+        self.inner.lock().revoked.refuses(&identity.peer(), &identity.hash(), identity.generation())
     }
 
     pub(crate) fn has_refused(&self, peer: NodeId) -> bool {

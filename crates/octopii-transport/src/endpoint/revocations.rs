@@ -16,8 +16,8 @@ use crate::identity::revocation::{
 use crate::identity::{generation, public_key_of};
 use crate::work_class::WorkClass;
 use crate::{
-    ClusterAuthority, Connection, NodeId, PeerRole, RecvStream, Revocation, RevocationSubject,
-    RevokeError, SendStream, StreamError,
+    ClusterAuthority, Connection, Identity, NodeId, PeerRole, RecvStream, Revocation,
+    RevocationSubject, RevokeError, SendStream, StreamError,
 };
 
 /// First byte of the streams that carry revocations. The transport handles these streams itself, so
@@ -122,6 +122,12 @@ impl Endpoint {
     #[doc(hidden)]
     pub fn has_refused(&self, peer: NodeId) -> bool {
         self.shared.connections.has_refused(peer)
+    }
+
+    /// Returns whether peers with this endpoint's revocations refuse `identity`.
+    #[doc(hidden)]
+    pub fn is_revoked(&self, identity: &Identity) -> bool {
+        self.shared.connections.is_revoked(identity)
     }
 
     /// Returns whether a trusted authority has signed `revocation`.

@@ -9,7 +9,7 @@ use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Status};
 use octopii_transport::internal::{expiry_of, renewal_of};
 use octopii_transport::{
     Address, CertificateHash, Endpoint, Identity, IdentityError, IssuedCertificate, NodeKey,
-    PeerRole, RevocationSubject, RevokeError,
+    PeerRole, RevokeError,
 };
 use octopii_vfs::{FileKind, Vfs};
 use serde::Serialize;
@@ -307,17 +307,11 @@ impl IdentityRotatorInner {
     /// Checks that this node can continue its work with `next`.
     fn check_successor(&self, next: &Identity) -> Result<(), IdentityError> {
         let own = self.endpoint.identity().peer();
-        let next_hash = RevocationSubject::Certificate(next.hash());
         if (next.node_id(), next.cluster()) != (own.node_id, own.cluster) {
             Err(IdentityError::AnotherNode { found: next.node_id(), expected: own.node_id })
         } else if own.role == PeerRole::Member && next.role() != own.role {
             Err(IdentityError::AnotherRole { found: next.role(), expected: own.role })
-        } else if self
-            .endpoint
-            .revocations()
-            .iter()
-            .any(|revocation| revocation.subject() == next_hash)
-        {
+        } else if self.endpoint.is_revoked(next) {
             Err(IdentityError::Unacceptable("it is revoked: issue a new one".to_owned()))
         } else {
             Ok(())

@@ -320,6 +320,25 @@ fn dropped_rotation_completes() {
 }
 
 #[test]
+fn node_does_not_return_to_the_key_from_before_a_rotation() {
+    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+    runtime.block_on(async {
+        let (authority, file) = authority(home.path());
+        let issuing = OctopiiNode::start(issuing(home.path(), &file), &runtime).await.unwrap();
+        let node = victim(home.path(), &authority, &runtime).await;
+        let stored = node.data_dir().join("identity.pem");
+        let backup = std::fs::read(&stored).unwrap();
+        let rotated = node.rotate_identity(Some(issuing.local_addr().into())).await.unwrap();
+        eventually("the revocation of the old key", async || !node.revocations().is_empty()).await;
+
+        std::fs::write(&stored, backup).unwrap();
+        let error = node.reload_identity().await.unwrap_err().to_string();
+        assert!(error.contains("revoked"), "{error}");
+        assert_eq!(node.identity().hash(), rotated);
+    });
+}
+
+#[test]
 fn node_refuses_identities_that_peers_would_refuse() {
     let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
     runtime.block_on(async {

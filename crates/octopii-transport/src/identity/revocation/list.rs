@@ -125,11 +125,18 @@ impl RevocationList {
             || self.entries.contains_key(&RevocationSubject::Certificate(*certificate))
     }
 
-    /// Returns whether a rotation has ended the certificate of this `generation`.
-    pub(crate) fn is_superseded(&self, peer: &PeerIdentity, generation: u64) -> bool {
+    /// Returns whether the list covers the certificate, or a rotation has ended its `generation`.
+    pub(crate) fn refuses(
+        &self,
+        peer: &PeerIdentity,
+        certificate: &CertificateHash,
+        generation: u64,
+    ) -> bool {
         let rotations =
             self.entries.get(&RevocationSubject::EarlierCertificates(peer.node_id, peer.role));
-        rotations.is_some_and(|by_signer| by_signer.values().any(|it| generation < it.signed_at))
+        let is_superseded = rotations
+            .is_some_and(|by_signer| by_signer.values().any(|it| generation < it.signed_at));
+        is_superseded || self.covers(peer, certificate)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
