@@ -101,7 +101,8 @@ pub(super) async fn accept_connections(shared: Arc<EndpointShared>, _running: Dr
             continue;
         }
         let Some(permit) = handshakes.try_acquire(proven) else {
-            incoming.refuse();
+            // A refusal would end the dial. Without an answer, the peer repeats its first packet.
+            incoming.ignore();
             shared.monitor.hit("handshakes");
             continue;
         };

@@ -236,21 +236,19 @@ async fn stall_handshakes(
 async fn half_open_handshakes_are_capped_and_time_out() {
     let authority = ClusterAuthority::generate().unwrap();
     let limits =
-        Limits { handshakes: 4, handshake_timeout: Duration::from_secs(4), ..Limits::default() };
+        Limits { handshakes: 4, handshake_timeout: Duration::from_secs(2), ..Limits::default() };
     let a = limited(&authority, limits);
     // The clients use several addresses, because one address gets only a share of the places.
     let stalled = stall_handshakes(&authority, &a, &[2, 3, 4, 5].repeat(2), true).await;
-    // Four handshakes take all places. The endpoint refuses the other four.
-    let b = endpoint(&authority, 3);
-    let error = b.connect(a.local_addr()).await.unwrap_err();
-    assert!(matches!(&error, ConnectError::Refused { .. }), "{error}");
     assert_eq!(a.open_connections(), 4);
 
     // Without an answer, the clients keep dialling, and would take every place that becomes free.
+    let b = endpoint(&authority, 3);
     let honest = b.local_addr();
     loopback::drop_where(move |from, to, _| from != honest && to != honest);
-    tokio::time::sleep(Duration::from_secs(4)).await;
-    b.connect(a.local_addr()).await.expect("the stalled handshakes have timed out");
+    let begun = tokio::time::Instant::now();
+    b.connect(a.local_addr()).await.expect("the dial waits for a free place");
+    assert!(begun.elapsed() > Duration::from_secs(1), "the dial has exceeded the limit");
     drop(stalled);
 }
 
