@@ -307,10 +307,16 @@ bench-growth *machines: (_needs "python3" "python3")
     OCTOPII=target/release/octopii crates/octopii-bench/growth {{machines}}
 
 # Measure Python's AsyncClient with 64 tasks, beside httpx against etcd
-bench-asyncio: (_needs "python3" "python3-venv") (_needs "etcd" "etcd-server")
+bench-asyncio: (_needs "etcd" "etcd-server") _bench-python
+    OCTOPII=target/release/octopii target/bench-venv/bin/python crates/octopii-bench/async-client
+
+# Fetch a release from a distant node with Python, beside the command, as root
+bench-python-release: _root (_needs "ip" "iproute2") (_needs "openssl" "openssl") _bench-python
+    PATH="$PWD/target/bench-venv/bin:$PATH" OCTOPII=target/release/octopii crates/octopii-bench/python-release
+
+_bench-python: (_needs "python3" "python3-venv")
     cargo build --release -p octopii-cli
     python3 -m venv target/bench-venv && target/bench-venv/bin/pip install -q ./python
-    OCTOPII=target/release/octopii target/bench-venv/bin/python crates/octopii-bench/async-client
 
 # Install the programs that the benchmarks compare with, as root
 bench-tools: (_needs "rsync" "rsync") (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "vde_switch" "vde-switch") (_needs "wirefilter" "vde-wirefilter") (_needs "sqlite3" "sqlite3") (_needs "pip" "python3-pip")
