@@ -34,6 +34,10 @@ pub(super) const TEMPORARY_PORT_STREAM: u8 = 0xf9;
 /// again.
 const NEW_PORTS: usize = 4;
 
+/// Further dials after a peer has closed a TCP connection before its handshake, as one at its limit
+/// of handshakes does.
+const TCP_REPEATS: u32 = 4;
+
 /// The way of the datagrams of a handshake.
 #[derive(Clone, Copy)]
 enum DialRoute<'a> {
@@ -177,8 +181,9 @@ impl EndpointShared {
             biased;
             dialled = self.handshake(addr, DialRoute::Carrier(tcp_tunnel.tunnel)) => dialled?,
             () = tcp_tunnel.verified.closed() => {
-                let reason = "the connection was closed, or is not Octopii's".to_owned();
-                return Err(ConnectError::NoTcp { addr, reason });
+                let reason = "the node is busy and has closed the connection, or the port is not \
+                              Octopii's";
+                return Err(ConnectError::NoTcp { addr, reason: reason.to_owned() });
             }
         };
         Ok(DialledConnection { tcp_tunnel: Some(tcp_tunnel), ..dialled })
@@ -196,8 +201,15 @@ impl EndpointShared {
             own.set_ip(Ipv4Addr::UNSPECIFIED.into());
         }
         let one = || async {
-            let tcp_tunnel = tcp.dial(own, addr).await.map_err(|e| failed(&e.kind()))?;
-            self.over_tcp_tunnel(tcp_tunnel).await
+            let first_pause = self.options.connect_timeout / 50;
+            let mut pauses = (0..TCP_REPEATS).map(|repeat| first_pause * (1 << repeat));
+            loop {
+                let tcp_tunnel = tcp.dial(own, addr).await.map_err(|e| failed(&e.kind()))?;
+                match (self.over_tcp_tunnel(tcp_tunnel).await, pauses.next()) {
+                    (Err(ConnectError::NoTcp { .. }), Some(pause)) => sleep(pause).await,
+                    (done, _) => return done,
+                }
+            }
         };
         let both = async {
             let mut dialled = one().await?;

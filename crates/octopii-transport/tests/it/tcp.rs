@@ -248,6 +248,26 @@ async fn a_stuck_tcp_connection_delays_neither_consensus_nor_another_peer() {
 }
 
 #[tokio::test]
+async fn dial_waits_for_a_place_among_the_unverified_connections() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let limits =
+        Limits { handshakes: 4, handshake_timeout: Duration::from_secs(3600), ..Limits::default() };
+    let server = server(&authority, limits);
+    let addr = server.local_addr();
+    let options = EndpointOptions { connect_timeout: DEADLINE, ..Default::default() };
+    let client = endpoint_with(&authority, 2, options);
+    client.set_transport(Transport::Tcp);
+
+    let idle = [TcpStream::connect(addr).await.unwrap(), TcpStream::connect(addr).await.unwrap()];
+    let making_room = async {
+        eventually("the limit", async || server.monitor().limit_hits()["handshakes"] > 0).await;
+        drop(idle);
+    };
+    let (dialled, ()) = tokio::join!(client.connect(addr), making_room);
+    assert!(dialled.unwrap().is_tcp());
+}
+
+#[tokio::test]
 async fn unverified_connections_have_limits_and_displace_nobody() {
     let authority = ClusterAuthority::generate().unwrap();
     let limits =
