@@ -256,7 +256,9 @@ impl Client {
     /// Uses another certificate of the same node id. Open calls continue.
     #[doc(hidden)]
     pub fn set_identity(&self, identity: &Identity) -> Result<(), IdentityError> {
-        identity.check_as_client().and_then(|()| self.endpoint.set_identity(identity))
+        identity.check_as_client()?;
+        self.endpoint.check_not_revoked(identity)?;
+        self.endpoint.set_identity(identity)
     }
 
     /// Returns the identity that new connections use.
@@ -334,4 +336,26 @@ pub(crate) fn no_answer(node: &Address) -> Status {
          UDP port {port}. If the node runs with --tcp, the firewall can permit TCP instead"
     );
     Status::new(Code::Unavailable, message).nested()
+}
+
+#[cfg(test)]
+mod tests {
+    use octopii_transport::{ClusterAuthority, PeerRole, RevocationSubject};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn client_keeps_its_identity_if_the_next_one_is_revoked() {
+        let authority = ClusterAuthority::generate().unwrap();
+        let [own, next] = [(); 2].map(|()| authority.issue_as(2, PeerRole::Client).unwrap());
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let endpoint = Endpoint::bind(&executor, &own, Default::default()).unwrap();
+        let revocation = authority.revoke(RevocationSubject::Certificate(next.hash()), 1).unwrap();
+        endpoint.revoke(&revocation).await.unwrap();
+
+        let client = Client::on_endpoint(endpoint, Vec::new(), Duration::ZERO, &Config::default());
+        let error = client.set_identity(&next).unwrap_err().to_string();
+        assert!(error.contains("revoked"), "{error}");
+        assert_eq!(client.identity().hash(), own.hash());
+    }
 }

@@ -136,6 +136,8 @@ fn node_joins_with_token_and_rotates_its_key() {
     assert_ne!(before, after);
     assert_eq!(identity.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(node.line()["event"], "ready");
+    // The certificate of a token can be dated a second ahead, and its rotation ends earlier ones.
+    std::thread::sleep(std::time::Duration::from_secs(1));
     let issue = ["cluster", "issue", "--id", &id, "--role", "member", "--out", "issued.pem"];
     succeeded(&cluster.home.run(&issue));
     std::fs::rename(cluster.home.path().join("issued.pem"), &identity).unwrap();

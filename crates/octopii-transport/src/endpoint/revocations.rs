@@ -16,8 +16,8 @@ use crate::identity::revocation::{
 use crate::identity::{generation, public_key_of};
 use crate::work_class::WorkClass;
 use crate::{
-    ClusterAuthority, Connection, Identity, NodeId, PeerRole, RecvStream, Revocation,
-    RevocationSubject, RevokeError, SendStream, StreamError,
+    ClusterAuthority, Connection, Identity, IdentityError, NodeId, PeerRole, RecvStream,
+    Revocation, RevocationSubject, RevokeError, SendStream, StreamError,
 };
 
 /// First byte of the streams that carry revocations. The transport handles these streams itself, so
@@ -124,10 +124,15 @@ impl Endpoint {
         self.shared.connections.has_refused(peer)
     }
 
-    /// Returns whether peers with this endpoint's revocations refuse `identity`.
+    /// Fails if peers with this endpoint's revocations would refuse `identity`.
     #[doc(hidden)]
-    pub fn is_revoked(&self, identity: &Identity) -> bool {
-        self.shared.connections.is_revoked(identity)
+    pub fn check_not_revoked(&self, identity: &Identity) -> Result<(), IdentityError> {
+        if self.shared.connections.is_revoked(identity) {
+            let reason = "it is revoked, or older than the last rotation of its key: issue a new \
+                          one with this version, and with another id if the node itself is revoked";
+            return Err(IdentityError::Unacceptable(reason.to_owned()));
+        }
+        Ok(())
     }
 
     /// Returns whether a trusted authority has signed `revocation`.

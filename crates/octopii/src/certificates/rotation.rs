@@ -311,10 +311,8 @@ impl IdentityRotatorInner {
             Err(IdentityError::AnotherNode { found: next.node_id(), expected: own.node_id })
         } else if own.role == PeerRole::Member && next.role() != own.role {
             Err(IdentityError::AnotherRole { found: next.role(), expected: own.role })
-        } else if self.endpoint.is_revoked(next) {
-            Err(IdentityError::Unacceptable("it is revoked: issue a new one".to_owned()))
         } else {
-            Ok(())
+            self.endpoint.check_not_revoked(next)
         }
     }
 

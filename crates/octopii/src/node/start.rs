@@ -244,6 +244,10 @@ async fn bind(executor: &Executor, disk: &DiskState) -> Result<Endpoint, StartEr
         }
     }
     let endpoint = bound?;
+    // The node starts anyway, so that it can reload another identity.
+    if let Err(e) = endpoint.check_not_revoked(&disk.data_dir.identity) {
+        tracing::error!("this node cannot reach its cluster: {e}");
+    }
     if let Some(issuer) = &disk.issuer {
         endpoint.sign_again(issuer.authority(), crate::certificates::now()).await?;
     }
