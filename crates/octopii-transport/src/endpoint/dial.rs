@@ -181,8 +181,8 @@ impl EndpointShared {
             biased;
             dialled = self.handshake(addr, DialRoute::Carrier(tcp_tunnel.tunnel)) => dialled?,
             () = tcp_tunnel.verified.closed() => {
-                let reason = "the node is busy and has closed the connection, or the port is not \
-                              Octopii's";
+                let reason = "the connection was closed: the node is busy, none runs behind a \
+                              forwarded port, or the port is not Octopii's";
                 return Err(ConnectError::NoTcp { addr, reason: reason.to_owned() });
             }
         };
@@ -200,9 +200,11 @@ impl EndpointShared {
         if self.needs_other_socket(addr) {
             own.set_ip(Ipv4Addr::UNSPECIFIED.into());
         }
+        // With `Auto`, the race with UDP repeats the dial.
+        let repeats = if self.transport(addr) == Transport::Tcp { TCP_REPEATS } else { 0 };
         let one = || async {
             let first_pause = self.options.connect_timeout / 50;
-            let mut pauses = (0..TCP_REPEATS).map(|repeat| first_pause * (1 << repeat));
+            let mut pauses = (0..repeats).map(|repeat| first_pause * (1 << repeat));
             loop {
                 let tcp_tunnel = tcp.dial(own, addr).await.map_err(|e| failed(&e.kind()))?;
                 match (self.over_tcp_tunnel(tcp_tunnel).await, pauses.next()) {

@@ -128,8 +128,9 @@ impl Endpoint {
     #[doc(hidden)]
     pub fn check_not_revoked(&self, identity: &Identity) -> Result<(), IdentityError> {
         if self.shared.connections.is_revoked(identity) {
-            let reason = "it is revoked, or older than the last rotation of its key: issue a new \
-                          one with this version, and with another id if the node itself is revoked";
+            let reason = "it is revoked, or dated before the last rotation of its key: issue a \
+                          new one with a correct clock and this version of Octopii, and with \
+                          another id if the node itself is revoked";
             return Err(IdentityError::Unacceptable(reason.to_owned()));
         }
         Ok(())
