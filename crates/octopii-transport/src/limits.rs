@@ -10,8 +10,8 @@ pub struct Limits {
     /// - From a quarter of this limit on, peers must first prove their address with a retry packet.
     /// - From half of it on, a source that already has a quarter of the handshakes cannot start
     ///   more. A source is an IPv4 address or an IPv6 network of 64 bits.
-    /// - At the limit, the endpoint answers no dial. The dial goes on until its timeout, or for a
-    ///   third of it if only TCP is allowed.
+    /// - At the limit, the endpoint answers no dial. The dial goes on until its timeout, or for
+    ///   up to a third of it if only TCP is allowed.
     pub handshakes: usize,
     /// Timeout of a handshake. Default: 5 s.
     pub handshake_timeout: Duration,

@@ -17,6 +17,7 @@ use crate::endpoint::connections::{PeerRejection, REVOKED};
 use crate::identity::cluster_name;
 use crate::identity::peer_certificate::{HandshakeSide, PeerCertificate};
 use crate::identity::tls;
+use crate::internal::Backoff;
 use crate::socket::canonical;
 use crate::socket::tcp::HEAD_START;
 use crate::socket::temporary_port::TemporaryPort;
@@ -202,15 +203,16 @@ impl EndpointShared {
         }
         // With `Auto`, the race with UDP repeats the dial.
         let repeats = if self.transport(addr) == Transport::Tcp { TCP_REPEATS } else { 0 };
+        let backoff = Backoff::new(self.options.connect_timeout / 50, self.options.connect_timeout);
         let one = || async {
-            let first_pause = self.options.connect_timeout / 50;
-            let mut pauses = (0..repeats).map(|repeat| first_pause * (1 << repeat));
+            let mut failures = 0;
             loop {
                 let tcp_tunnel = tcp.dial(own, addr).await.map_err(|e| failed(&e.kind()))?;
-                match (self.over_tcp_tunnel(tcp_tunnel).await, pauses.next()) {
-                    (Err(ConnectError::NoTcp { .. }), Some(pause)) => sleep(pause).await,
-                    (done, _) => return done,
+                match self.over_tcp_tunnel(tcp_tunnel).await {
+                    Err(ConnectError::NoTcp { .. }) if failures < repeats => failures += 1,
+                    done => return done,
                 }
+                sleep(backoff.jittered(failures)).await;
             }
         };
         let both = async {
