@@ -116,7 +116,7 @@ posix:
 aarch64 *args: _root
     tests/platforms/aarch64 {{args}}
 
-# Check the command for aarch64-apple-darwin. Installs its tools below the target directory (needs micromamba)
+# Check the command for aarch64-apple-darwin. Installs its tools
 darwin *args:
     tests/platforms/darwin {{args}}
 
