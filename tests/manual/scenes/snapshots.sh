@@ -31,6 +31,13 @@ test "$(ls -d snapshots/20* | wc -l)" = 30
 test ! -e snapshots/2001-01-02
 test -d snapshots/notes
 
+# An empty directory, such as the mount point of a missing disk, replaces no day.
+ssh web1 'mv www away && mkdir www'
+if night 2099-01-03; then false; fi
+test ! -e snapshots/2099-01-03
+test -d snapshots/2001-01-03
+ssh web1 'rmdir www && mv away www'
+
 # Two days remain. On the second one, the site was damaged.
 mv "snapshots/$first" good
 rm -r snapshots/*
