@@ -11,6 +11,9 @@ test_packages := '"${CARGO_TARGET_DIR:-target}/test-packages"'
 # With a TMPDIR, .cargo/runner keeps the files of the tests out of memory.
 on_disk := 'TMPDIR="${TMPDIR:-/var/tmp}"'
 
+# The settings of the lints in .ci/run, whose work `just check` reuses.
+as_lint := 'CARGO_TARGET_DIR="$(realpath -m "${CARGO_TARGET_DIR:-target}")/lints" CARGO_PROFILE_DEV_OPT_LEVEL=0'
+
 # The peers of the benchmarks that Debian lacks.
 with_peers := 'PATH="$PATH:$PWD/target/syq/syq-0.7.1.data/scripts:$PWD/target/garage/bin"'
 
@@ -31,7 +34,8 @@ release-check *args:
     [ -z "$(git status --porcelain)" ] || { echo "FAILED: commit your changes first, because a release is a commit"; exit 1; }
     # These would select other binaries, fewer seeds or another profile.
     unset "${!OCTOPII@}" "${!DIST_@}"
-    exec tests/full/run --no-skips --minutes 60 {{args}} ci stored-data compat mutants packages git-install
+    exec tests/full/run --no-skips --minutes 60 {{args}} \
+        ci check system-tests ssh rsync-surroundings full-selftest stored-data compat mutants packages git-install
 
 # Run every suite or the named ones, or continue an interrupted run. Takes hours, and most suites need root: `just full ssh soak`
 full *args:
@@ -45,11 +49,12 @@ full-selftest:
 workflows: (_has "actionlint")
     dist/check workflows
 
-# Check format, lints and documentation
+# Check format, lints, documentation and the fuzz targets
 check:
     cargo fmt --all --check
-    cargo clippy --workspace --all-targets -- -D warnings
-    RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
+    {{as_lint}} cargo clippy --workspace --all-targets -- -D warnings
+    {{as_lint}} RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
+    {{as_lint}} tests/fuzz/check
 
 # Run the tests
 test:
@@ -121,8 +126,7 @@ darwin *args:
     tests/platforms/darwin {{args}}
 
 # Test with a real sshd in namespaces, as root: `just ssh jump_host`
-ssh *cases: _root
-    cargo build -p octopii-cli
+ssh *cases: _root _debug-build
     bash tests/files/ssh "${CARGO_TARGET_DIR:-target}/debug/octopii" {{cases}}
 
 # Test bulk connections while TCP is dropped, cut and stalled, and clones on XFS, as root: `just bulk stalled`
@@ -131,18 +135,15 @@ bulk *cases: _root (_needs "nft" "nftables") (_needs "ip" "iproute2") (_needs "m
     tests/files/bulk "${CARGO_TARGET_DIR:-target}/release/octopii" {{cases}}
 
 # Type the commands of the manual, and compare their output: `just manual --write docs/guides/ssh.md`
-manual *pages:
-    cargo build -p octopii-cli
+manual *pages: _debug-build
     tests/manual/run "${CARGO_TARGET_DIR:-target}/debug/octopii" {{pages}}
 
 # Test metrics and alerts with Prometheus, and the status page with Chromium. Starts no service
-monitoring: (_needs "python3" "python3") (_needs "chromium" "chromium")
-    cargo build -p octopii-cli
+monitoring: (_needs "python3" "python3") (_needs "chromium" "chromium") _debug-build
     tests/http/monitoring "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Test the gateway behind nginx and HAProxy, with the recipes of docs/operations/proxies.md. Starts no service
-proxies: (_needs "python3" "python3") (_needs "curl" "curl")
-    cargo build -p octopii-cli
+proxies: (_needs "python3" "python3") (_needs "curl" "curl") _debug-build
     tests/http/proxies "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Follow docs/operations/cluster.md on three machines in namespaces, as root. Builds a Debian package unless you name one
@@ -151,23 +152,19 @@ cluster package="": _root (_needs "debootstrap" "debootstrap") (_needs "systemd-
     tests/cluster/install {{ if package == "" { test_packages + "/*.deb" } else { package } }}
 
 # Check the manifest for Kubernetes against its schema, and run its pods in namespaces, as root
-kubernetes: _root (_needs "python3" "python3-venv") (_needs "ip" "iproute2") (_needs "openssl" "openssl")
-    cargo build -p octopii-cli
+kubernetes: _root (_needs "python3" "python3-venv") (_needs "ip" "iproute2") (_needs "openssl" "openssl") _debug-build
     tests/cluster/kubernetes "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Check the Python package, and run the manual's examples for curl and Python while a leader is killed, and the contract of all clients
-http:
-    cargo build -p octopii-cli --bins --examples
+http: _debug-build
     bash tests/http/clients "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Run the contract of all clients while nftables drops UDP, as root
-without-udp: _root (_needs "nft" "nftables") (_needs "ip" "iproute2")
-    cargo build -p octopii-cli --bins --examples
+without-udp: _root (_needs "nft" "nftables") (_needs "ip" "iproute2") _debug-build
     WITHOUT_UDP=1 bash tests/http/clients "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Test the gateway with requests that schemathesis derives from its OpenAPI document: `just openapi 500`
-openapi examples="100":
-    cargo build -p octopii-cli
+openapi examples="100": _debug-build
     bash tests/http/clients "${CARGO_TARGET_DIR:-target}/debug/octopii" {{examples}}
 
 # Simulate many more seeds: `just simulate 0..500`
@@ -212,8 +209,7 @@ release-rounds *args: _root (_needs "python3" "python3") (_needs "ip" "iproute2"
     tests/cluster/release-rounds "${CARGO_TARGET_DIR:-target}/release/octopii" {{args}}
 
 # Roll good and broken versions out to eight web servers behind HAProxy, under constant requests, as root
-web-fleet: _root (_needs "sshd" "openssh-server") (_needs "python3" "python3") (_needs "ip" "iproute2") (_needs "haproxy" "haproxy")
-    cargo build -p octopii-cli
+web-fleet: _root (_needs "sshd" "openssh-server") (_needs "python3" "python3") (_needs "ip" "iproute2") (_needs "haproxy" "haproxy") _debug-build
     tests/cluster/web-fleet "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Check by system calls that a receiver syncs files before it acknowledges them
@@ -221,23 +217,19 @@ transfer-syscalls: (_needs "strace" "strace")
     {{on_disk}} cargo test --test it -- --ignored --nocapture --test-threads 1 syscalls::
 
 # Deploy a Python environment, /usr/share/doc and a clone with `-a --delete`, and compare them with rsync
-real-trees: (_needs "rsync" "rsync") (_needs "setfacl" "acl") (_needs "setfattr" "attr") (_needs "python3" "python3-venv")
-    cargo build -p octopii-cli
+real-trees: (_needs "rsync" "rsync") (_needs "setfacl" "acl") (_needs "setfattr" "attr") (_needs "python3" "python3-venv") _debug-build
     tests/files/real-trees "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Compare `octopii rsync` with rsync on random trees and options, as root: `just rsync-compare 17 --verbose`
-rsync-compare *seeds="0..2000": _root (_needs "rsync" "rsync")
-    cargo build -p octopii-cli
+rsync-compare *seeds="0..2000": _root (_needs "rsync" "rsync") _debug-build
     tests/rsync/compare "${CARGO_TARGET_DIR:-target}/debug/octopii" {{seeds}}
 
 # Run `octopii rsync` on small, read-only and hanging disks, in a chroot and under fakeroot, as root
-rsync-surroundings *cases: _root (_needs "ip" "iproute2") (_needs "mkfs.ext4" "e2fsprogs")
-    cargo build -p octopii-cli
+rsync-surroundings *cases: _root (_needs "ip" "iproute2") (_needs "mkfs.ext4" "e2fsprogs") _debug-build
     tests/rsync/surroundings "${CARGO_TARGET_DIR:-target}/debug/octopii" {{cases}}
 
 # Run unchanged Ansible and three backup tools through a link named rsync, as root. Installs two of them below the target directory
-rsync-tools: _root (_needs "rsnapshot" "rsnapshot") (_needs "backintime" "backintime-common") (_needs "setfacl" "acl") (_needs "sshd" "openssh-server") (_needs "sudo" "sudo") (_needs "ip" "iproute2") (_needs "python3" "python3-venv")
-    cargo build -p octopii-cli
+rsync-tools: _root (_needs "rsnapshot" "rsnapshot") (_needs "backintime" "backintime-common") (_needs "setfacl" "acl") (_needs "sshd" "openssh-server") (_needs "sudo" "sudo") (_needs "ip" "iproute2") (_needs "python3" "python3-venv") _debug-build
     tests/rsync/tools "${CARGO_TARGET_DIR:-target}/debug/octopii"
     tests/rsync/backups "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
@@ -261,6 +253,10 @@ fuzz-all seconds="60": (_needs "c++" "g++")
 # Remove one rule at a time, and check that its test fails. For one group: `just mutants transfer`
 mutants *groups_and_patches:
     tests/mutants/run {{groups_and_patches}}
+
+# With the examples, the features are those of the tests, so the two builds share their work.
+_debug-build:
+    cargo build --bins --examples
 
 # These three skip a recipe that the machine cannot run, as tests/README.md describes.
 _root:
