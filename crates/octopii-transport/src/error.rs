@@ -78,8 +78,9 @@ pub enum ConnectError {
     )]
     ChunksSkipped(u64),
     /// No answer in time.
-    #[error("no answer from {0}: check that a node runs there, and that its firewall permits UDP \
-             port {port}. If the node runs with --tcp, the firewall can permit TCP instead",
+    #[error("no answer from {0}: check that a node runs there and is not overloaded, and that its \
+             firewall permits UDP port {port}. If the node runs with --tcp, the firewall can \
+             permit TCP instead",
             port = .0.port())]
     Unreachable(SocketAddr),
     /// Only TCP is allowed, and no node answers there.

@@ -332,8 +332,9 @@ impl Client {
 pub(crate) fn no_answer(node: &Address) -> Status {
     let port = node.port();
     let message = format!(
-        "no answer from {node}: check that a node is running there, and that its firewall permits \
-         UDP port {port}. If the node runs with --tcp, the firewall can permit TCP instead"
+        "no answer from {node}: check that a node runs there and is not overloaded, and that its \
+         firewall permits UDP port {port}. If the node runs with --tcp, the firewall can permit \
+         TCP instead"
     );
     Status::new(Code::Unavailable, message).nested()
 }

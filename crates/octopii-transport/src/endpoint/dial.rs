@@ -182,8 +182,8 @@ impl EndpointShared {
             biased;
             dialled = self.handshake(addr, DialRoute::Carrier(tcp_tunnel.tunnel)) => dialled?,
             () = tcp_tunnel.verified.closed() => {
-                let reason = "the connection was closed: the node is busy, none runs behind a \
-                              forwarded port, or the port is not Octopii's";
+                let reason = "the connection was closed: the node is busy, a forwarded port has \
+                              no node behind it, or the port is not Octopii's";
                 return Err(ConnectError::NoTcp { addr, reason: reason.to_owned() });
             }
         };
