@@ -7,20 +7,26 @@ mkdir clock
 printf '#!/bin/sh\necho $DAY\n' >clock/date
 chmod +x clock/date
 night() { DAY=$1 PATH=~/clock:$PATH ./snapshot; }
-ssh web1 'echo new >www/gone.html && head -c 3000000 /dev/urandom >www/big'
+ssh web1 'echo new >www/gone.html && head -c 60M /dev/urandom >www/big'
 night "$first"
 test ! -e "snapshots/$first/gone.html"
 
 # A night that is killed halfway gets no date, and removes nothing.
 mkdir snapshots/2001-01-{01..30} snapshots/notes slow
-printf '#!/bin/sh\necho $$ >~/slow/pid\nexec %s "$@" --bwlimit=100\n' "$(command -v octopii)" >slow/octopii
+printf '#!/bin/sh\necho $$ >~/slow/pid\nexec %s "$@" --bwlimit=4000\n' "$(command -v octopii)" >slow/octopii
 chmod +x slow/octopii
 PATH=~/slow:$PATH night 2099-01-01 &
-await 'ls -A snapshots/.partial | grep .'
+await 'find snapshots/.partial -name "*.part" -size +9M | grep .'
 kill -KILL "$(<slow/pid)"
 if wait $!; then false; fi
 test "$(ls snapshots | wc -l)" = 32
 test ! -e snapshots/2099-01-01
+
+# An empty directory, such as the mount point of a missing disk, replaces no day.
+ssh web1 'mv www away && mkdir www'
+if night 2099-01-01; then false; fi
+test "$(ls snapshots | wc -l)" = 32
+ssh web1 'rmdir www && mv away www'
 
 # The next night completes the copy, shares unchanged files, and keeps 30 days.
 ssh web1 rm www/gone.html www/big
@@ -30,13 +36,6 @@ test snapshots/2099-01-02/index.html -ef "snapshots/$first/index.html"
 test "$(ls -d snapshots/20* | wc -l)" = 30
 test ! -e snapshots/2001-01-02
 test -d snapshots/notes
-
-# An empty directory, such as the mount point of a missing disk, replaces no day.
-ssh web1 'mv www away && mkdir www'
-if night 2099-01-03; then false; fi
-test ! -e snapshots/2099-01-03
-test -d snapshots/2001-01-03
-ssh web1 'rmdir www && mv away www'
 
 # Two days remain. On the second one, the site was damaged.
 mv "snapshots/$first" good
