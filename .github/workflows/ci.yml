@@ -21,5 +21,7 @@ jobs:
           persist-credentials: false
       - run: .github/scripts/prepare ci
       - run: .github/scripts/as-root bash .ci/run --no-skips
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .github/scripts/as-root just full --no-skips check system-tests ssh rsync-surroundings
       - name: Run the tests as an ordinary user
         run: .github/scripts/as-root tests/platforms/minimal

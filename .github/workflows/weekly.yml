@@ -45,6 +45,8 @@ jobs:
           # The releases are built from the history.
           fetch-depth: 0
           persist-credentials: false
+      - if: matrix.suite == 'ssh'
+        uses: mamba-org/setup-micromamba@v2
       - run: .github/scripts/prepare "$SUITE"
       - run: .github/scripts/as-root just full --no-skips "$SUITE"
       - name: Show the end of the log
